@@ -13,6 +13,7 @@ from fedgpt2.data.packing.examples import padded
 from fedgpt2.model.network import build_network
 from fedgpt2.training.privacy import clipping
 from fedgpt2.training.privacy.clipping import Clipper
+from fedgpt2.training.privacy.isolation import RowsApart
 from fedgpt2.training.privacy.row_gradients import ReplayedRows, joined, row_gradients
 from tests.gpu import second_device
 from tests.gpu.federation import REAL
@@ -160,6 +161,19 @@ def test_rows_are_computed_one_at_a_time_if_a_replay_changes_them():
     wanted = summed(Clipper("fp32"), model, rows)
     torch.cuda.CUDAGraph.replay = lambda _: None
     assert (summed(Clipper("fp32"), model, rows) - wanted).norm() < 1e-3 * wanted.norm()
+
+
+@pytest.mark.parametrize("outputs", [1, 2, 16])
+@isolated
+def test_a_batched_product_that_adds_its_last_pair_in_another_order_is_not_used(outputs):
+    second_device.install()
+    bmm = torch.bmm
+    torch.bmm = lambda left, right: torch.cat([bmm(left[:-1], right[:-1]), bmm(left[-1:].flip(2), right[-1:].flip(1))])
+    row = torch.randn(32, 96)
+    rows, factor = row.repeat(4, 1).to("cuda:1"), torch.randn(96, outputs).to("cuda:1")
+    with RowsApart(4, 32, 4):
+        first, *_, last = torch.split(rows @ factor, 32)
+    assert torch.equal(first.cpu(), last.cpu())
 
 
 @isolated

@@ -49,7 +49,7 @@ _MAX_NORM = 1e18  # a longer gradient counts as an overflow, because its scale w
 _PASS_TOKENS = {"cpu": 512}
 _GPU_TOKENS = 2048
 _LEAST_GPU_LENGTH = 32
-_MEMORY_PART = 4  # graphs keep their activations for good, so these may take only this part of the free memory
+_MEMORY_PART = 2  # graphs keep their activations for good, so these may take only this part of the free memory
 _PARTS = 6  # the last pass of a length may have so many different sizes, whose kernels are tried once each
 _MAX_VALUES = 1 << 29  # of the gradients of one pass
 _MAX_HELD = 1 << 27  # values of the units with several rows, whose sums are held until they are whole
@@ -253,17 +253,20 @@ class Clipper:
         tokens = np.random.default_rng(0).integers(model.shape.vocab_size, size=size, dtype=np.uint32)
         batch = padded([Example(each, np.arange(length + 1) == length) for each in tokens], length)
         gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full)
-        if full > 1 and not recomputing and _has_room_for_graphs(model, full * length):
-            if model not in self._replayed:
-                self._replayed[model] = ReplayedRows(model, self.precision)
+        if full == 1 or recomputing:
+            return
+        if model not in self._replayed and _can_replay(model):
+            self._replayed[model] = ReplayedRows(model, self.precision)
+        if model in self._replayed:
             self._replayed[model].add(model, batch, gradients)
 
 
-def _has_room_for_graphs(model: Network, tokens: int) -> bool:
-    if model.device.type != "cuda":
+def _can_replay(model: Network) -> bool:
+    """Whether a model's passes can be CUDA graphs. Those of all lengths share their memory."""
+    if model.device.type != "cuda" or not model.takes_offsets:  # others may wait for the device, which no graph can
         return False
     spare = (usable_memory(model.device) - held_memory(model.device)) // _MEMORY_PART
-    return tokens * model.shape.spec().activation_bytes <= spare
+    return _GPU_TOKENS * model.shape.spec().activation_bytes <= spare
 
 
 @contextmanager

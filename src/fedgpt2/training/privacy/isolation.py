@@ -8,9 +8,9 @@ model proves nothing, because it can hide the effect from any trial. So each ope
     products   if wide, share their kernel once values of our own show that it rounds alike in every place and size
     the rest   runs on one row at a time, or raises `NotApart` if it is not known where its rows are
 
-On CUDA, all passes of a length have the same size, and so the same kernels. A card runs the same instructions for each
-value of a pointwise operation, and for each line of a reduction if all rows are aligned alike. So these run on all rows
-at once there, and so do narrow and batched products after a trial.
+On CUDA, all passes of a length have the same size, and so the same kernels. More can then run on all rows at once:
+pointwise operations if each row fills whole blocks of threads, reductions if all rows are aligned alike, and narrow or
+batched products after a trial.
 
 Fused attention is refused too. CUDA's kernels add in a varying order, and one of them assumes the layout in which it
 wrote its output: once the rows are joined, its backward pass would read the next row.
@@ -24,6 +24,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import blake3
+import numpy as np
 import torch
 import torch.nn.functional as F
 from jaxtyping import Float
@@ -35,6 +36,8 @@ from fedgpt2.model.attention import Unfused
 _ALIGNMENT = 64  # bytes; some kernels treat the values before an aligned address otherwise
 _GPU_ALIGNMENT = 256  # cuBLAS chooses its kernel by the addresses, and tells them apart up to this
 _VECTOR_BYTES = 64  # no kernel of a GPU reads more with one instruction
+_BLOCK_VALUES = 2048  # each block of threads of a pointwise kernel computes a number of values that divides this
+_LEAST_TERMS = 8  # with fewer, or with one output, a trial cannot show the order of the additions
 _WIDE = 64  # terms and outputs; narrower products get special kernels, and have too few values for a trial
 _SAMPLES = 61  # different columns of a made-up matrix
 _TILE = 16  # outputs; if some are left over, they may get a kernel of their own, which needs as many trials
@@ -93,9 +96,16 @@ class RowsApart(Unfused):
             raise NotApart("a pass on CUDA is not full")
         if func is torch.ops.aten.bmm.default:
             return self._products(*args)
-        if torch.Tag.pointwise in func.tags or (name != "bmm" and all(map(self._is_aligned_alike, tensors))):
-            return func(*args, **kwargs)
-        return self._row_by_row(func, args, kwargs)
+        if torch.Tag.pointwise in func.tags:
+            is_alike = _has_no_sum(name, args) or self._fills_blocks(tensors)
+        else:
+            is_alike = name != "bmm" and all(map(self._is_aligned_alike, tensors))
+        return func(*args, **kwargs) if is_alike else self._row_by_row(func, args, kwargs)
+
+    def _fills_blocks(self, tensors: Sequence[Tensor]) -> bool:
+        """Whether a value meets the same instructions in each row. A kernel has several copies of its function."""
+        values = math.prod(np.broadcast_shapes(*(each.shape for each in tensors)))
+        return not values % (self._rows * _BLOCK_VALUES)
 
     def _is_aligned_alike(self, tensor: Tensor) -> bool:
         """Whether all rows of a tensor begin at the same place within a vector."""
@@ -163,6 +173,11 @@ def _is_exact(func: OpOverload, name: str, args: Sequence[Any], kwargs: Mapping[
         return not args[0].is_floating_point()
     is_loss = func is torch.ops.aten.sum.default  # no gradient depends on its value
     return func.is_view or is_loss or (name in _EXACT and kwargs.get("alpha", 1) == 1)
+
+
+def _has_no_sum(name: str, args: Sequence[Any]) -> bool:
+    """Whether a pointwise function leaves CUDA's compiler no sum to fuse with a product, so that its copies agree."""
+    return name in ("rsqrt", "log") or (name == "pow" and isinstance(args[1], int | float) and args[1] == 3)
 
 
 def _has_rows_first(func: OpOverload, name: str, args: Sequence[Any]) -> bool:
@@ -242,6 +257,8 @@ class _Layout(NamedTuple):
 @cache
 def _pairs_round_alike(left: _Layout, right: _Layout) -> bool:
     """Whether a batched product makes the same of cancelling terms in each place, between pairs of NaN."""
+    if right.shape[1] < _LEAST_TERMS or right.shape[2] == 1:
+        return False
     kernel = _Kernel(right.shape[1:], (right.shape[2], 1), right.dtype, right.device, has_bias=False)
     lines, matrix, _ = _cancelling(kernel, count=left.shape[1])
     results = []

@@ -103,18 +103,17 @@ class ReplayedRows:
         """
         try:
             replay = self._capture(model, len(batch), batch.seq_len)
+            self._run(replay, model, batch[np.roll(np.arange(len(batch)), 1)], None)
+            is_same = _is_rolled(replay.gradients, wanted)
         except RuntimeError as error:  # as for lack of memory; the same kernels then take longer to launch
             _LOGGER.warning("rows of %d tokens are not replayed as CUDA graphs: %s", batch.seq_len, first_line(error))
+            is_same = None
+        if is_same:
+            self._replays[batch.seq_len] = replay
             return
-        self._run(replay, model, batch[np.roll(np.arange(len(batch)), 1)], None)
-        found = torch.split(replay.gradients, [each[0].numel() for each in wanted], 1)
-        differences = [
-            ~torch.isclose(each.flatten(1).roll(1, 0), again, rtol=0, atol=0, equal_nan=True).all()
-            for each, again in zip(wanted, found, strict=True)
-        ]
-        if torch.stack(differences).any():
+        self._pool = GraphPool(model.device)  # torch refuses a pool whose last graph is gone
+        if is_same is False:
             raise NotApart("a replayed row has other bits in another place")
-        self._replays[batch.seq_len] = replay
 
     def gradients(self, model: Network, batch: Batch, check: Check | None = None) -> list[Float[Tensor, "b _piece 1"]]:
         """Return the `joined` result of `row_gradients` in a few pieces, which the next call overwrites."""
@@ -144,6 +143,16 @@ class ReplayedRows:
             replay.forward.replay()
             replay.states.copy_(_hidden_gradient(model, replay.states, rows, self._precision, len(batch), check))
             replay.backward.replay()
+
+
+def _is_rolled(found: Float[Tensor, "b values"], wanted: Sequence[Tensor]) -> bool:
+    """Whether each row of the `wanted` tensors is `found` in the next place."""
+    parts = torch.split(found, [each[0].numel() for each in wanted], 1)
+    matches = [
+        torch.isclose(each.flatten(1).roll(1, 0), part, rtol=0, atol=0, equal_nan=True).all()
+        for each, part in zip(wanted, parts, strict=True)
+    ]
+    return bool(torch.stack(matches).all())
 
 
 @contextmanager
