@@ -4,7 +4,6 @@ import json
 import random
 import shutil
 
-import numpy as np
 import pytest
 import transformers
 
@@ -13,6 +12,7 @@ from fedgpt2.api.language_model import open_any
 from fedgpt2.config import DataSource
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import corpus_for
+from fedgpt2.protocol.deal import Range
 from tests.model.tokenizer.tokenizer_files import ALPHABETS
 
 from .federation import free_port
@@ -30,15 +30,12 @@ def write_text(path):
     return path
 
 
-def assigned_tokens(run, source):
-    """The tokens of the windows that the first two slots had."""
+def first_sequences(run, source):
+    """Those that a run deals to its miners first."""
     corpus = corpus_for(
         DataSource(source, cache=str(run.with_name("cache"))), read_manifest(run), open_any(run).tokenizer
     )
-    return [
-        np.stack([corpus.batch(corpus.assign(row, slot, 4)).tokens for row in range(1, ROUNDS + 1)])
-        for slot in range(2)
-    ]
+    return corpus.rows([Range(0, 0, 4 * ROUNDS)])
 
 
 @pytest.mark.slow(ci=False)
@@ -66,7 +63,7 @@ def test_it_reaches_miners_and_followers_and_stays_with_the_run(federation):
     assert all(row["applied"] for row in rows)
     assert all(miner["weight"] > 0 for miner in rows[-1]["miners"])
     assert (bool(sent_to.lines("getting training data")), bool(dialled.lines("getting training data"))) == (True, False)
-    assert all(windows.max() >= 1 << 16 for windows in assigned_tokens(run, federation.source))
+    assert first_sequences(run, federation.source).max() >= 1 << 16
     copied = federation.rows("copy")[-1]
     assert copied["model"] == rows[-1]["model"]
     assert copied["val_bits_per_byte"] == pytest.approx(rows[-1]["val_bits_per_byte"], rel=0.3)  # on other windows
