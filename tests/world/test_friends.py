@@ -134,6 +134,19 @@ def test_random_checks_are_short_and_cost_their_share_and_follow_from_the_seed(h
 
 
 @pytest.mark.slow
+def test_a_convicted_friend_is_audited_in_its_trial_but_not_for_the_order_that_it_still_had(honest):
+    _, _, calls = honest(3, SECONDS[3])
+    (config, gradients, seed), checks = calls[-2]
+    friend, *_ = checks.agreements
+
+    def is_audited(rounds_later):
+        doubts = Doubts(suspected={friend}, convicted_in={friend: seed.round - rounds_later})
+        return friend in draw_friend_checks(config, gradients, seed, doubts=doubts, is_alert=False).drawn
+
+    assert [is_audited(1), is_audited(2)] == [False, True]
+
+
+@pytest.mark.slow
 def test_honest_friends_of_a_model_that_has_stalled_keep_their_orders_and_their_credit(flags, tmp_path):
     del flags["optimizer.name"], flags["optimizer.lr"]
     flags |= {"model.preset": "1x1x4x16x300", "round.streaming": "on", "direct": "on"}

@@ -85,7 +85,9 @@ def draw_friend_checks(
     budget = config.run.check_budget * host.issued.tokens
     agreements = _agreements(host, friends)
     unusual = {key for key, each in agreements.items() if each < doubts.agreement_limits.get(key, CLEAR_AGREEMENT)}
-    at_once = unusual | (agreements.keys() & doubts.suspected)
+    # A friend had this order before it lost its weight in the last round, so an audit would only delay the others.
+    dismissed = {key for key in agreements if doubts.convicted_in.get(key) == seed.round - 1}
+    at_once = (unusual | (agreements.keys() & doubts.suspected)) - dismissed
 
     parts = {each.hotkey: len(each.log) for each in gradients if each.log is not None}
     costs = {each.hotkey: check_tokens(each.issued.tokens, parts[each.hotkey]) for each in gradients}
@@ -94,7 +96,7 @@ def draw_friend_checks(
     chances = {}
     for hotkey in agreements:
         affordable = _AUDITS * budget / (costs[hotkey] + reference)
-        chances[hotkey] = min(affordable, usual_chance(parts[hotkey])) / len(friends)
+        chances[hotkey] = 0.0 if hotkey in dismissed else min(affordable, usual_chance(parts[hotkey])) / len(friends)
     drawn = at_once | _one_of(chances, seed.for_log(""))
     chances |= dict.fromkeys(at_once, 1.0)
     chances |= {each.hotkey: 0.0 for each in hosts}

@@ -32,6 +32,7 @@ class Doubts:
     agreement_limits: Mapping[Hotkey, float] = field(default_factory=dict)  # see `Account.agreement_limit`
     suspected: Set[Hotkey] = frozenset()  # invited friends that have lately failed a check, or have no weight
     standard_until: Mapping[Hotkey, int] = field(default_factory=dict)  # see `CheapChecks.standard_until`
+    convicted_in: Mapping[Hotkey, int] = field(default_factory=dict)  # see `CheapChecks.convicted_in`
 
     @property
     def collateral_of_draws(self) -> Mapping[Hotkey, float]:

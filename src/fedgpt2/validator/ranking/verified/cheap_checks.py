@@ -64,6 +64,11 @@ class CheapChecks:
         return self.useless.convicted
 
     @property
+    def convicted_in(self) -> int:
+        """The round of the newest check if that has failed, and the answers are `worthless`; otherwise 0."""
+        return self.checked_in[-1] if self.worthless and self.checked_in and not self.judged[-1].passed else 0
+
+    @property
     def is_blank(self) -> bool:
         """Whether the newest check has found a blank log, and no exact check has cleared the miner since."""
         return self.blank.odds > 1 and bool(self.judged) and not self.judged[-1].share

@@ -74,6 +74,7 @@ class Verified(RankingRule[Account]):
             agreement_limits={hotkey: account.agreement_limit for hotkey, account in friends.items()},
             suspected={hotkey for hotkey, each in friends.items() if each.is_suspected or not each.trust.share},
             standard_until={hotkey: account.stream.standard_until for hotkey, account in accounts.items()},
+            convicted_in={hotkey: number for hotkey, each in friends.items() if (number := each.stream.convicted_in)},
         )
 
     def sentence(self, line: Rank) -> str:
