@@ -106,13 +106,13 @@ def test_two_processes_share_the_first_steps_and_train_as_one_does(tmp_path, wor
     flags = {"model__init": save_base(tmp_path / "shared base"), "lora__rank": 2, "data__source": words, "rounds": 2}
     flags |= {"optimizer__first_batch": 128, "gradient__precision": "fp32"}
     computed = []
-    compute = Exact.__call__
+    queue = Exact.queue
 
-    def counting(self, model, windows, **more):
-        computed.append(len(windows))
-        return compute(self, model, windows, **more)
+    def counting(*given):
+        compute = queue(*given)
+        return lambda windows: computed.append(len(windows)) or compute(windows)
 
-    monkeypatch.setattr(Exact, "__call__", counting)
+    monkeypatch.setattr(Exact, "queue", counting)
     one, _ = trained(tmp_path, "one", **flags)
     two, _ = trained(tmp_path, "two", device="cpu,cpu", **flags)
     assert computed == [4, 4, 2, 2]
