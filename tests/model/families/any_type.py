@@ -3,6 +3,7 @@
 import copy
 import re
 
+import numpy as np
 import pytest
 import torch
 from peft import AutoPeftModelForCausalLM
@@ -123,12 +124,20 @@ def library_gradient(model, batch, like):
 
 
 def assert_as_exact_in_bf16(network, theirs):
-    batch = Batch(unequal(CONTEXT).tokens[:1])
-    _, exact = library_gradient(theirs, batch, network.weights)
-    found = error(gradient_of(Exact(1, "bf16"), network, batch)[1].flat, exact)
-    if found > 0.1:  # with random weights, some types are that sensitive
+    """With random weights, some types are so sensitive that the error on one sequence differs tenfold by chance."""
+
+    def errors(tokens):
+        batch = Batch(tokens[None])
+        _, exact = library_gradient(theirs, batch, network.weights)
+        yield error(gradient_of(Exact(1, "bf16"), network, batch)[1].flat, exact)
         with torch.autocast("cpu", torch.bfloat16):
-            assert found < 3 * error(library_gradient(theirs, batch, network.weights)[1], exact)
+            coarse = library_gradient(theirs, batch, network.weights)[1]
+        yield error(coarse, exact)
+
+    tokens = unequal(CONTEXT).tokens[0]
+    if next(errors(tokens)) > 0.1:
+        ratios = [ours / library for ours, library in (errors(np.roll(tokens, shift)) for shift in range(5))]
+        assert np.median(ratios) < 3, ratios
 
 
 def assert_same_gradient(network, theirs):
