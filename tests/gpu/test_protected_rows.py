@@ -16,7 +16,7 @@ from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.training.privacy.isolation import RowsApart
 from fedgpt2.training.privacy.row_gradients import ReplayedRows, joined, row_gradients
 from tests.gpu import second_device
-from tests.gpu.federation import REAL
+from tests.gpu.federation import ON_CUDA, REAL
 from tests.gpu.isolated import isolated
 from tests.model.families.models import save_model
 from tests.training.privacy.site import adapted, flat, random_rows, save_bases
@@ -129,6 +129,7 @@ def test_one_more_person_moves_the_sum_by_at_most_the_bound(family, precision):
     assert torch.cosine_similarity(*exact, 0) > 0.99
 
 
+@ON_CUDA
 @pytest.mark.parametrize("precision", ["bf16", "fp32"])
 @pytest.mark.parametrize("family", ["gpt2", "llama", "gemma3"])
 @isolated
