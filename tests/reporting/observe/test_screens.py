@@ -132,6 +132,14 @@ def test_the_screens_show_the_measured_gain_and_not_the_forecast():
     assert "speeds up" in help_line(msgspec.structs.replace(NEWS, share=0.25, speedup=1.4))
 
 
+def test_a_miner_whose_work_is_left_out_is_not_told_that_it_helps():
+    news = msgspec.structs.replace(NEWS, share=0.25, speedup=1.4, concern="its work was left out of the aggregate")
+    line = help_line(news)
+    assert "25 %" in line
+    assert "speeds up" not in line
+    assert "alone" not in line
+
+
 @pytest.mark.parametrize(("send", "times"), [(0.05, 0), (2.0, 1)])
 def test_the_uplink_is_blamed_only_if_sending_takes_time(send, times):
     lines = []

@@ -114,8 +114,9 @@ def friendly_line(receipt: Receipt) -> str:
 
 
 def helps(news: News) -> bool:
-    """Whether the miner's work is used, in a group that is not known to be slower than one of its machines."""
-    return bool(news.share) and not news.idle and (news.speedup is None or news.speedup >= 1)
+    """Whether the miner's work is used and sound, in a group that is not known to be slower than one machine."""
+    is_used = bool(news.share) and not news.idle and not news.concern
+    return is_used and (news.speedup is None or news.speedup >= 1)
 
 
 def help_line(news: News) -> str:
@@ -127,6 +128,6 @@ def help_line(news: News) -> str:
     if not news.share:
         return "the last rounds have used no work of this machine"
     part = f"this machine computed {100 * news.share:.3g} % of the last rounds' tokens"
-    if news.speedup is None:
+    if news.speedup is None or news.concern:  # the share is also of rounds before the concern
         return part
     return f"{part}, and speeds up the run" if helps(news) else f"{part}, but one machine alone would be faster"
