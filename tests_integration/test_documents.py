@@ -37,6 +37,7 @@ WORDS = {
     "theirs": "../validator/copy",
 }
 LOOPBACK = {f"FEDGPT2_{group}__HOST": "127.0.0.1" for group in ("VALIDATOR", "FOLLOWERS")}  # not for other machines
+OUTER_MAKE = ("ARGS", "MAKEFLAGS")  # `make test-long ARGS=-v` would hand these on to the README's `make demo`
 READY = ("listening on", ": connected", "looking for", "joins with")  # printed by programs that have started
 ENOUGH = 100_000  # characters of text, as the first page says
 
@@ -105,7 +106,8 @@ class Machines:
 
     def _environment(self, home: Path) -> dict[str, str]:
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        return {**os.environ, **self._settings, "HOME": str(home), "PATH": path, "BROWSER": "true", **LOOPBACK}
+        inherited = {name: value for name, value in os.environ.items() if name not in OUTER_MAKE}
+        return {**inherited, **self._settings, "HOME": str(home), "PATH": path, "BROWSER": "true", **LOOPBACK}
 
     def home(self, name: str) -> Path:
         """Return the home directory of a machine."""
