@@ -31,6 +31,14 @@ def test_a_refusal_is_told_once_although_nobody_signed_it():
     assert listener.lines == ["axon-a: unsupported_model: too large"]
 
 
+def test_the_order_of_a_miner_that_has_left_gets_no_notice_of_its_own():
+    """The collector's notice is withdrawn when the miner is back; this one would stay."""
+    left = miner_record("a", status="failed", fault="NETWORK", reason="cancelled", detail="the miner has left")
+    listener = Listener()
+    Watch(CONFIG, listener).round_done(round_record(1, [left]))
+    assert listener.lines == []
+
+
 @pytest.mark.parametrize(
     ("codec", "send", "notices"),
     [("none", 40.0, 1), ("none", 20.0, 0), ("int4", 40.0, 0)],

@@ -22,7 +22,7 @@ _MAX_COMPLAINTS = 8  # largest number of failures reported after a round; furthe
 _SLOW_SECONDS, _SLOW_SHARE = 5.0, 1 / 3  # transfers are slow if they take more than 5 s and a third of the round
 _LEAST_SEND_SECONDS = 1.0
 _FEWER_BYTES = "--codec.update int4 --codec.gradient int4 sends at most 27 % of the bytes (docs/architecture.md)"
-_LINK_FAILED = ("unreachable", "timed_out", "cut_off")  # no notice here: the collector reports unreachable miners
+_GONE = ("unreachable", "timed_out", "cut_off", "cancelled")  # no notice here: the collector reports absent miners
 _IDLE = 0.8  # miners that are planned to compute for less of a round get a notice
 _NEAR_DEADLINE = DEADLINE_SHARE / 2  # a round that takes a smaller share of the deadline was not cut short by it
 _LASTING = 3  # rounds in which that must happen first
@@ -108,7 +108,7 @@ class Watch:
         lines: dict[tuple[str, str], str] = {}
         for miner in record.miners:
             key = (miner.axon, miner.reason or "")
-            told = miner.fault == Culprit.VALIDATOR or miner.reason in _LINK_FAILED or key in self._told
+            told = miner.fault == Culprit.VALIDATOR or miner.reason in _GONE or key in self._told
             if miner.status == "failed" and miner.detail and not told:
                 lines[key] = f"{miner.axon}: {miner.reason}: {miner.detail}"
         shown = list(lines)[:_MAX_COMPLAINTS]
