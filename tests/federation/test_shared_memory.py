@@ -1,4 +1,4 @@
-"""Programs on one machine share memory and speculate, and train exactly as they do over HTTP."""
+"""Programs on one machine share memory, and train exactly as they do over HTTP."""
 
 import asyncio
 import random
@@ -32,7 +32,7 @@ def start_miner(federation, name, fault="", **how):
     return federation.miner(name, program=PROGRAM, environment={"FAULT": fault}, **how)
 
 
-def start_validator(federation, miners, *flags, fault="strict_gate", rounds=ROUNDS, **how):
+def start_validator(federation, miners, *flags, fault="", rounds=ROUNDS, **how):
     environment = {"FAULT": fault}
     return federation.validator(miners, *MODEL, *flags, rounds=rounds, program=PROGRAM, environment=environment, **how)
 
@@ -61,13 +61,10 @@ def over_http(tmp_path_factory, corpus, shared):
 
 
 @pytest.mark.slow(ci=False)
-def test_speculation_changes_no_bit_and_is_dropped_if_the_gate_changes_the_step(federation, over_http):
+def test_shared_memory_changes_no_bit(federation, over_http):
     miners = train(federation)
     assert trajectory(federation) == over_http
     assert not any(miner.lines(" fp32") for miner in miners)
-    # a miner that stands still gets its order before it has begun, so one of the two must do
-    settled = {line for miner in miners for line in miner.lines("speculation")}
-    assert settled == {"speculation kept 3", "speculation dropped 4", "speculation kept 5"}
 
 
 @pytest.mark.slow
@@ -75,8 +72,7 @@ def test_shared_bytes_that_the_miner_has_not_signed_never_reach_the_model(federa
     honest, cheat = train(federation, fault="other_bytes")
     assert trajectory(federation) == over_http
     assert len(cheat.lines("GET fp32")) == ROUNDS
-    assert honest.lines("speculation dropped")
-    assert not honest.lines("speculation kept")
+    assert not honest.lines(" fp32")
 
 
 @pytest.mark.slow(ci=False)
@@ -157,15 +153,15 @@ def test_thirty_kills_lose_no_committed_round_and_leave_no_shared_memory(federat
     flags = (*GPU, "--round.min_miners", 2, "--optimizer.horizon", 1000)
     federation.same_key("run", "calm")
     miners = [start_miner(federation, name) for name in ("M0", "M1")]
-    lead = partial(start_validator, federation, miners, *flags, fault="", rounds=1000)
+    lead = partial(start_validator, federation, miners, *flags, rounds=1000)
     validator = lead()
     committed = []
     for kill in range(30):
-        goal = len(committed) + 4  # by then the miners speculate again
+        goal = len(committed) + 4  # by then the programs share memory again
         wait_until(lambda goal=goal: len(federation.rows()) >= goal, "four further rounds", [validator, *miners])
         assert federation.rows()[: len(committed)] == committed
-        # two of the validator and one of each miner; none of a process that was killed
-        assert len(set().union(*map(segments, (validator, *miners)))) <= 4
+        # one of the validator and one of each miner; none of a process that was killed
+        assert len(set().union(*map(segments, (validator, *miners)))) <= 3
         time.sleep(draw.uniform(0.0, 0.5))
         if kill % 3:
             validator.kill()
@@ -178,7 +174,6 @@ def test_thirty_kills_lose_no_committed_round_and_leave_no_shared_memory(federat
     wait_until(lambda: len(federation.rows()) > len(committed), "a further round", [validator])
     validator.kill()
     assert federation.rows()[: len(committed)] == committed
-    assert all(miner.lines("speculation kept") for miner in miners)
     wait_until(lambda: all(len(segments(miner)) == 1 for miner in miners), "release of segments", miners, 20)
 
     calm = lead(*HTTP, rounds=len(federation.rows()), run="calm")

@@ -1,4 +1,4 @@
-"""A GPU copies from shared memory directly if its driver pins that, and more slowly if not."""
+"""A GPU copies to shared memory directly if its driver pins that, and more slowly if not."""
 
 import logging
 import sys
@@ -12,10 +12,8 @@ from tests.gpu.federation import EMULATED
 from tests.gpu.isolated import isolated
 
 
-def attached(device):
-    written = Segment.create(4096)
-    written.bytes[:] = 7
-    segment = Segment.attach(written.descriptor)
+def created(device):
+    segment = Segment.create(4096)
     segment.pin(device)
     return torch.from_numpy(segment.bytes)
 
@@ -28,11 +26,12 @@ def test_a_segment_is_pinned_while_it_is_used_and_works_unpinned():
     second_device.install()
     second_device.state.pinnable = 4096
     device = torch.device("cuda:1")
-    first = attached(device)
-    refused = attached(device)
+    first = created(device)
+    refused = created(device)
     assert first.is_pinned()
     assert not refused.is_pinned()
-    assert refused.to(device).tolist() == [7] * 4096
+    refused.copy_(torch.full((4096,), 7, dtype=torch.uint8, device=device))
+    assert refused.tolist() == [7] * 4096
     del first
-    assert attached(device).is_pinned()
+    assert created(device).is_pinned()
     assert second_device.state.contexts == {1}

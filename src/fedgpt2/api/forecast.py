@@ -9,12 +9,11 @@ from statistics import fmean
 from typing import Any
 
 from fedgpt2.api.automatic_export import exported_init
-from fedgpt2.api.forecasting.check_costs import audited_tokens, exact_check_seconds, local_estimate
+from fedgpt2.api.forecasting.check_costs import audited_tokens, exact_check_seconds
 from fedgpt2.api.forecasting.site_rounds import PlannedSite, SiteRounds
 from fedgpt2.api.settings import from_python, warn
 from fedgpt2.config import Codec, Data, Emulation, Model, Privacy, Ranking, ReversePort, Round, ValidatorConfig
 from fedgpt2.config import Run as RunSettings
-from fedgpt2.config.conditions import may_share_memory
 from fedgpt2.config.data import OFF
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
@@ -70,7 +69,6 @@ class Forecast:
     round_seconds: float = 0.0
     hours_of_checks: float = 0.0  # the part of `hours` that exact checks take
     audit_share: float = 0.0  # of the validator's time, for the work logs of remote strangers
-    hours_unshared: float = 0.0  # if local miners speculate, and none of them is on the validator's GPU
     rounds: int = 0  # of a run with sites; its `hours_alone` are those on the pooled files
 
 
@@ -109,9 +107,6 @@ def forecast(
         return (_fixed_seconds(on_host, speed) + training) / 3600
 
     def hours_of(chosen: Lineup) -> float:
-        if local := _speculating(chosen, given, resolved, speeds):
-            shared = local_estimate(resolved, run, local, is_sharing=True)
-            return (_fixed_seconds(resolved, speeds[0]) + shared.cost) / 3600
         if len(chosen.machines) == 1:  # `train` then works as a plain loop, without the validator's pause
             return hours_alone(speeds[0])
         distrust = _strangers_seconds(run, chosen) if given.ranking.proof == EXACT else 0.0
@@ -119,7 +114,7 @@ def forecast(
         return (_fixed_seconds(on_host, speeds[0]) + training) / 3600 + of_checks(chosen)
 
     needs = _group_needs(resolved, given)
-    found = Forecast(
+    return Forecast(
         hours=hours_of(choice),
         hours_of_checks=of_checks(choice),
         hours_alone=hours_alone(max(speeds)),
@@ -134,9 +129,6 @@ def forecast(
         round_seconds=choice.estimate.period,
         audit_share=min(1.0, _audit_load(run, choice)) if given.ranking.proof == EXACT else 0.0,
     )
-    if local := _speculating(choice, given, resolved, speeds):
-        return _with_speculation(found, resolved, run, local)
-    return found
 
 
 def _checked_speeds(given: ForecastSettings) -> list[float]:
@@ -226,28 +218,6 @@ def _step_tokens(given: ForecastSettings, config: ValidatorConfig, *, is_cpu: bo
     if config.model.shape.spec().frozen:  # a step on adapters takes next to no time
         return 0.0
     return _CPU_STEP_TOKENS if is_cpu else given.step_tokens
-
-
-def _speculating(chosen: Lineup, given: ForecastSettings, config: ValidatorConfig, speeds: list[float]) -> list[float]:
-    """Return the speeds of the machines that get orders, if these are all local and speculate; otherwise none."""
-    places = sorted(int(hotkey) for hotkey in chosen.machines)
-    are_local = len(places) > 1 and places[-1] <= given.local
-    is_possible = given.round.streaming != "on" and may_share_memory(config) and not _is_cpu(speeds[0], config)
-    return [speeds[place - 1] for place in places] if are_local and is_possible else []
-
-
-def _with_speculation(found: Forecast, config: ValidatorConfig, run: Run, speeds: list[float]) -> Forecast:
-    """Give a forecast the other figures of miners on the GPUs of the validator's machine."""
-    fixed = _fixed_seconds(config, speeds[0])
-    shared = local_estimate(config, run, speeds, is_sharing=True)
-    unshared = local_estimate(config, run, speeds, is_sharing=False)
-    return replace(
-        found,
-        hours_unshared=(fixed + unshared.cost) / 3600,
-        group_tokens=round(run.tokens * shared.token_factor),
-        round_seconds=shared.period,
-        audit_share=0.0,
-    )
 
 
 def _is_cpu(speed: float, config: ValidatorConfig) -> bool:

@@ -89,8 +89,6 @@ def _lines(found: Forecast, adapted: Forecast | None) -> Iterator[str]:
         yield f"exact checks take {found.hours_of_checks / found.hours:.1%} of that time"
     if found.audit_share:
         yield f"audits keep the validator's device busy for {found.audit_share:.0%} of the time"
-    if found.hours_unshared:
-        yield f"without the miner on the validator's GPU: about {_time(found.hours_unshared)}"
     for why in dict.fromkeys(found.left_out.values()):
         places = [str(place) for place, reason in found.left_out.items() if reason == why]
         subject = f"machine {places[0]} gets" if len(places) == 1 else f"machines {', '.join(places)} get"

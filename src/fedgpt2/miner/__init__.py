@@ -19,7 +19,6 @@ Around them:
     base_models      the frozen bases of LoRA runs
     workspace        the buffers of each run; `eviction` decides which runs stay in memory
     work_ahead       the next order's steps, taken while the update is on its way
-    speculation      the next gradient, computed at a local validator's candidate weights
     threads          blocking work that can be cancelled
     journal          the last order of each run, and the receipts, on disk
     kept_states      the weights of local steps, for exact checks

@@ -60,7 +60,7 @@ class HonestEncoder:
             body.header if result.log is None else with_log(body.header, result.log, step_entries(order, result.steps))
         )
         data = body.data
-        if self._answers:  # before the digest, which takes as long as the validator's step
+        if self._answers:
             data = self._answers.announce(order.sender, work_id, codec.name, header, data)
         blob = Blob.of(codec.name, header, data, threads=torch.get_num_threads())
         return describe(order, work_id, result, blob.ref), blob

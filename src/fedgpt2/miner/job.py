@@ -19,14 +19,13 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch
 from fedgpt2.errors import PeerError, Reason, Refused
 from fedgpt2.event_loop import off_loop
-from fedgpt2.miner.answer_encoding import AnswerEncoder, ComputeResult
+from fedgpt2.miner.answer_encoding import AnswerEncoder
 from fedgpt2.miner.corpus import RecentData
 from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.order_inputs import OrderInputs
 from fedgpt2.miner.page_cache import OrderPages, PageCache
 from fedgpt2.miner.site.answers import Site, SiteCore
 from fedgpt2.miner.site.corpus import SiteFiles
-from fedgpt2.miner.speculation import ReadWindows, Speculation, Speculations
 from fedgpt2.miner.threads import in_thread, read_error
 from fedgpt2.miner.trainer import Trainer
 from fedgpt2.miner.training_core import HeadStart, TrainingCore
@@ -37,13 +36,14 @@ from fedgpt2.model.flat_state import FlatState
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.network.link.mirror_download import Downloader
 from fedgpt2.network.link.shared_memory.answers import SharedAnswers
-from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import Accepted, Contribution, Envelope, Failure, Order
 from fedgpt2.protocol.public_detail import public_detail
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest
+
+ReadWindows = Callable[[Order, threading.Event], Batch]
 
 _MAX_BUDGET = 86400.0  # maximum time for an order, in seconds
 _CHECK_SECONDS = 3.0  # limit for `Job.check_text`, which delays 100 Continue; the validator waits 5 s for that
@@ -65,7 +65,6 @@ class MinerContext:
     pages: PageCache | None = None  # None: the miner takes no text from validators
     ahead: WorkAhead = field(default_factory=WorkAhead)
     answers: SharedAnswers | None = None  # where `encoder` shares its results; None: it shares none
-    speculations: Speculations = field(default_factory=Speculations)
     sends_details: bool = False  # `--axon.details`
     site: Site | None = None  # with `--data.own`
 
@@ -96,7 +95,6 @@ class Job:
         blobs: tuple[Incoming, ...],
         pages: OrderPages | None,
         before_compute: Callable[[], None],
-        speculation: Speculation | None = None,
     ) -> None:
         """Begin to work on an order in the background; `task` gives the result.
 
@@ -105,7 +103,6 @@ class Job:
         `workspace`: the buffers of the order's run.
         `blobs`, `pages`: the receivers of what the order needs, as for `OrderInputs`.
         `before_compute`: is called before the gradient buffer is overwritten.
-        `speculation`: one that already computes this order.
         """
         self.plan = self._first_plan = plan
         self._handed_over: JobResult | None = None  # the answer, signed again for the validator that has taken over
@@ -117,7 +114,6 @@ class Job:
         self._core = context.core_for(workspace)
         self._before_compute = before_compute
         self._computing = False
-        self._speculation = speculation
         self._text_checked = asyncio.Event()  # set when the manifest has passed its check or the job has ended
         self._limit: asyncio.Timeout | None = None  # of the work, while it goes on
         self._connections: set[asyncio.Transport] = set()  # on which the validator waits for the answer or reads it
@@ -209,15 +205,6 @@ class Job:
         if (result := self.result) is not None and result.contribution is not None and result.blob is not None:
             self._handed_over = self._signed(result.contribution, result.blob)
 
-    def speculate(self, draft: Order, windows: Batch, candidate: SharedBody) -> None:
-        """Begin the next gradient before its order arrives; do nothing unless this job has answered. Raises PeerError.
-
-        `draft`, `windows`: the order that the validator expects to send, and its sequences.
-        `candidate`: the weights that it expects after this round, in shared memory.
-        """
-        if self.result is not None and self.result.blob is not None:
-            self._context.speculations.start(draft, windows, candidate, self._core, self._workspace.replica)
-
     def expire(self) -> None:
         """End the work now, as if the order's time were up."""
         if self._limit is not None and not self._limit.expired():
@@ -263,18 +250,15 @@ class Job:
         # 2. read the sequences while the weights arrive
         receiving = inputs.receive_weights()
         read = await self._reader(manifest, tokenizer)
-        self._context.speculations.read_with(self.plan.order, read)
         windows = await in_thread(read, self.plan.order)
         if await self._overtakes(receiving):
             inputs.overtaken = inputs.states[-1]
         else:
             await receiving
 
-        # 3. compute the answer, unless a speculation has done so
+        # 3. compute the answer
         self._computing = True
         self._before_compute()
-        if self._speculation is not None:
-            return await in_thread(self._encode, await self._speculation.task, computing=True)
         return await self._answer(windows, read)
 
     async def _overtakes(self, receiving: asyncio.Task[None]) -> bool:
@@ -350,14 +334,6 @@ class Job:
             self._workspace.arrange(algorithm_of_order(plan.order))
             weights = nullcontext(self._workspace.latest) if held else self._weights(stop)
             answer = self._core.answer(plan.order, plan.work_id, weights, windows, encoder, stop, done, held)
-        trim_heap_if_due(plan.order.round)
-        return answer
-
-    def _encode(self, result: ComputeResult, _stop: threading.Event) -> tuple[Contribution, Blob]:
-        """Encode the gradient of a speculation. Runs in a thread."""
-        plan = self.plan
-        with self._context.trainer.using_device():
-            answer = self._context.encoder.encode(plan.order, plan.work_id, result, self._core.out)
         trim_heap_if_due(plan.order.round)
         return answer
 

@@ -21,7 +21,6 @@ from fedgpt2.miner.order_checks import Plan
 from fedgpt2.miner.testimonies import Testimonies
 from fedgpt2.miner.time_sharing import Run, Turns
 from fedgpt2.miner.workspace import Workspace, Workspaces
-from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.reporting.observe.formatting import many
@@ -99,23 +98,6 @@ class Scheduler:
         job.touched = time.monotonic()
         return job
 
-    async def speculate(self, candidate: SharedBody, caller: Hotkey) -> None:
-        """Begin to compute the next order, as `caller` has drafted it, at the `candidate` weights. Raises PeerError.
-
-        This waits for the current job to end. It does nothing unless that job is `caller`'s, has a draft that follows
-        it, succeeds, and is still the current one.
-        """
-        job = self.current
-        if job is None or job.plan.order.sender != caller:
-            return
-        drafted = await self._context.speculations.draft_after(job.plan.order)
-        if drafted is None:
-            return
-        await asyncio.wait({job.task})  # it may still be hashing its answer
-        async with self._accepting:
-            if job is self.current and not self._closing:
-                job.speculate(*drafted, candidate)
-
     def end_turn(self, job: Job) -> None:
         """Let the next order begin, if `job` has the turn. Call it when the job's answer has been sent."""
         if job is self.current:
@@ -134,7 +116,6 @@ class Scheduler:
         """Refuse new orders, cancel the current job, and wait a few seconds for it to end."""
         self._closing = True
         self._context.ahead.abandon()
-        self._context.speculations.close()
         if self.current is not None:
             self.current.task.cancel()
             self.current.inputs.stop()
@@ -261,7 +242,6 @@ class Scheduler:
         """Record an order on disk and start to work on it."""
         self.check_open()
         self._context.ahead.expect(plan.order)
-        speculation = await self._context.speculations.settle(plan.order)
         workspace = await self._workspace(plan)
         pages = await self._context.pages.expect(plan.order) if self._context.pages else None
         async with workspace.updating:
@@ -269,7 +249,7 @@ class Scheduler:
             self._context.ahead.expect_blobs(blobs)
         await off_loop(self._journal.record, plan.order, plan.work_id)
         self.check_open()  # `close` may have been called meanwhile
-        job = self.current = Job(plan, self._context, workspace, blobs, pages, self._release_previous, speculation)
+        job = self.current = Job(plan, self._context, workspace, blobs, pages, self._release_previous)
         self.turns.begin(_run(plan.order), time.monotonic())
         job.task.add_done_callback(partial(self._report, job))
         order = self.last_order = plan.order

@@ -19,7 +19,6 @@ from fedgpt2.miner.testimonies import Testimonies
 from fedgpt2.model.device.host_limits import physical_memory
 from fedgpt2.model.device.memory import has_own_memory
 from fedgpt2.network.link.blobs import Blob, Incoming
-from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.digests import work_id
 from fedgpt2.protocol.identity.signing import open_envelope
 from fedgpt2.protocol.messages import NO_RUN, NO_WEIGHTS_YET, Accepted, Envelope, Order, Receipt, WorkStatus
@@ -234,17 +233,6 @@ class Miner:
         self.unsent.answered(job.plan.order)
         job.inputs.when_received(partial(self._scheduler.end_turn, job))
         job.inputs.when_received(partial(self.testimonies.sent, job.plan.work_id))
-
-    def expect_draft(self, draft: Order, caller: Hotkey) -> None:
-        """Check the draft of an order like an order, and read its text. Raises Refused or ProtocolError."""
-        if draft.sender != caller:
-            raise Refused(Reason.UNKNOWN_CALLER, "the draft is another validator's")
-        self._checked(draft, WorkId(""))
-        self._context.speculations.expect(draft)
-
-    async def speculate(self, candidate: SharedBody, caller: Hotkey) -> None:
-        """Begin the draft at these weights, unless another order has come meanwhile. Raises PeerError."""
-        await self._scheduler.speculate(candidate, caller)
 
     async def receive_receipt(self, envelope: Envelope, caller: Hotkey) -> None:
         """Store a validator's receipt (the result of an order) and drop the job. Raises Refused or ProtocolError."""

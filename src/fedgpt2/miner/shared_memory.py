@@ -13,11 +13,11 @@ from fedgpt2.network.link.shared_memory.answers import SharedAnswers
 from fedgpt2.network.link.shared_memory.bodies import SharedBody, fallback_line
 from fedgpt2.network.link.shared_memory.channel import Channel, listen
 from fedgpt2.protocol.identity.signing import Authenticator
-from fedgpt2.protocol.shared_memory import HELLO_REQUEST, Candidate, Copied, Draft, Hello, Note, Reply, Weights
+from fedgpt2.protocol.shared_memory import HELLO_REQUEST, Copied, Hello, Note, Reply, Weights
 from fedgpt2.types import Hotkey
 
 _LOGGER = logging.getLogger(__name__)
-_MOST_WAITING = 16  # messages of one connection; a round has four
+_MOST_WAITING = 16  # messages of one connection; a round has two
 
 
 async def serve_shared(
@@ -94,9 +94,5 @@ class _Session:
             case Copied(digest=digest):
                 job, _ = miner.answered(digest, caller)
                 miner.answer_sent(job)
-            case Draft(order=order):
-                miner.expect_draft(order, caller)
-            case Candidate() if shared:
-                await miner.speculate(shared, caller)
             case _:
                 raise ProtocolError("not a message for a miner")

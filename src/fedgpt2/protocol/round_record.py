@@ -236,7 +236,7 @@ class MinerRecord(Record, frozen=True, kw_only=True):
     reason: str | None = None
     detail: str | None = None  # more about the reason; for an admitted gradient, why its weight is 0
     claimed_loss: float | None = None  # reported by the miner; nothing checks it
-    claimed_seconds: float | UnsetType = UNSET  # of computing, with streaming or speculation; see `plan.workload`
+    claimed_seconds: float | UnsetType = UNSET  # of computing, with streaming; see `plan.speed`
     tokens: int  # number of tokens assigned to the miner
     seconds: float  # from the order until the last byte of the gradient, or until the order failed or was given up
     waited: float = 0.0  # those of these seconds in which the miner worked for other runs

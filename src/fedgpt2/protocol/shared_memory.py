@@ -8,7 +8,7 @@ import msgspec
 from msgspec import Struct
 
 from fedgpt2.errors import ProtocolError
-from fedgpt2.protocol.messages import Hex64, Natural, Order, Word
+from fedgpt2.protocol.messages import Hex64, Natural, Word
 
 HELLO_REQUEST = ("GET", "/v1/shared")  # the method and path that `Hello` signs; no HTTP server has this route
 
@@ -41,7 +41,7 @@ class Reply(Struct, frozen=True, tag="reply"):
 
 
 class Gradient(Struct, frozen=True, tag="gradient"):
-    """The miner has encoded its answer to an order. It hashes and signs it next."""
+    """The miner has encoded its answer to an order. It sends this before the signed contribution."""
 
     work_id: Hex64
     body: Body
@@ -53,19 +53,7 @@ class Copied(Struct, frozen=True, tag="copied"):
     digest: Hex64
 
 
-class Draft(Struct, frozen=True, tag="draft"):
-    """The order that the validator expects to send in the next round; its `parent` and `state` mean nothing."""
-
-    order: Order
-
-
-class Candidate(Struct, frozen=True, tag="candidate"):
-    """The weights that the drafted order will name if the present round passes all checks."""
-
-    body: Body
-
-
-Note = Hello | Weights | Reply | Gradient | Copied | Draft | Candidate
+Note = Hello | Weights | Reply | Gradient | Copied
 
 _DECODER: msgspec.json.Decoder[Note] = msgspec.json.Decoder(Note)
 

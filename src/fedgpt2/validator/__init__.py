@@ -11,7 +11,6 @@ From the settings to the end:
 
     miner_selection, round_planner  who takes part, and on how many sequences
     trust                           how far each miner is trusted
-    speculation, candidate_weights  a shortcut for miners on the validator's machine
     round_audit, exact_checks       the audits after the step; `state_uploads` fetches what exact checks need
     validation_loss, round_commit   the evaluation, and the entry in the ledger
 

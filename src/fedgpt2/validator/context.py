@@ -34,7 +34,6 @@ from fedgpt2.validator.ranking.table import doubts_in, pays_by_period
 from fedgpt2.validator.round_commit import Recorder
 from fedgpt2.validator.round_planner import Planner
 from fedgpt2.validator.round_roles import RoundListener
-from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.state_uploads import StateUploads
 from fedgpt2.validator.step.training_state import Buffers, Training
 from fedgpt2.validator.validation_loss import ValidationLoss
@@ -64,7 +63,6 @@ class RunContext:
     mirror: Mirror | None = None  # copies of the weights for the miners
     timed: bool = True  # whether the miners' times count; simulated miners share one machine
     listener: RoundListener = field(default_factory=RoundListener)
-    speculator: Speculator | None = None  # None: no miner shares memory with this validator
     first_pass: int = 0  # tokens of an epoch, if evaluations follow it; see `evaluation_due`
     policy: Policy = field(default_factory=Policy)
 
@@ -112,7 +110,6 @@ class RunContext:
             outlook=self.outlook,
             ending=self.ending,
             selector=selector,
-            speculator=self.speculator,
             timed=self.timed,
             may_lengthen=self.policy.may_lengthen,
         )

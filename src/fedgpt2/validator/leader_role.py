@@ -6,14 +6,13 @@ nothing of these parts. A round without an admitted contribution ends before the
 
 import dataclasses
 from collections.abc import Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import nullcontext
 from functools import partial
 from statistics import fmean
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from fedgpt2.config import ValidatorConfig
 from fedgpt2.event_loop import beside
 from fedgpt2.network.link.interface import OrderResult
 from fedgpt2.protocol.messages import Receipt
@@ -26,7 +25,6 @@ from fedgpt2.validator.aggregation.interface import Terms
 from fedgpt2.validator.audit.budget import Checks, draw_checks
 from fedgpt2.validator.audit.friend_checks import are_friends, draw_friend_checks
 from fedgpt2.validator.audit.sequences import draw_scoring
-from fedgpt2.validator.candidate_weights import Predictor, is_predictable
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.exact_checks import choose_checks, with_openings
 from fedgpt2.validator.miners.outage import NoGradientError
@@ -39,10 +37,8 @@ from fedgpt2.validator.ranking.verified.account import PROBATION
 from fedgpt2.validator.round_orders import PreparedRound
 from fedgpt2.validator.round_roles import Stated
 from fedgpt2.validator.round_state import Aggregated, Decided, RoundState, Stepped, admitted_in
-from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.step.admission import AdmissionResult, admit
 from fedgpt2.validator.step.loss_gate import try_step
-from fedgpt2.validator.step.training_state import Training
 from fedgpt2.validator.step.update import Step, choose_rule, prepare_step
 from fedgpt2.validator.trust import table_before
 
@@ -65,17 +61,13 @@ class Leading:
         self._ctx = ctx
         self._judged = judged
         self._prepared = prepared
-        self._speculator = _speculator_of(ctx.config, ctx.training, prepared)
 
     async def collect(self) -> list[OrderResult]:
         """Send the orders; return the results once the round before is committed, too."""
-        now = self.now
-        prepared = self._prepared
-        async with self._speculating(prepared):
-            if self._judged is None:
-                return await self._send(prepared)
-            received = await beside(self._judged, self._send(prepared))
-        now.clock.mark_waited(self._judged.result().seconds)
+        if self._judged is None:
+            return await self._send()
+        received = await beside(self._judged, self._send())
+        self.now.clock.mark_waited(self._judged.result().seconds)
         return received
 
     async def admit(self, received: Sequence[OrderResult]) -> list[AdmissionResult]:
@@ -197,26 +189,10 @@ class Leading:
         answers = [each.received for each in results if each.issued.miner.hotkey in hosts]
         return fmean(answer.contribution.claimed_loss for answer in answers if answer)
 
-    def _speculating(self, prepared: PreparedRound) -> AbstractAsyncContextManager[None]:
-        """Return a context in which the miners get the drafts and the candidate weights of the next round, if any."""
-        ctx = self._ctx
-        plan = prepared.plan.record
-        orders = prepared.orders
-        if self._speculator is None:
-            return nullcontext()
-        position = Position(self.now.number, ctx.workload.tokens, sum(issued.tokens for issued in orders))
-        lr = server_rate(ctx.config, position, plan)
-        quorum = prepared.roster.quorum(ctx.config.aggregation.rule)
-        predictor = Predictor(
-            config=ctx.config, training=ctx.training, corpus=ctx.corpus, ranking=ctx.ranking, key=ctx.directory.key
-        )
-        candidate = partial(predictor.weights, orders=orders, plan=plan, quorum=quorum, lr=lr)
-        draft = partial(prepared.draft_after, position)
-        return self._speculator.during(orders, self._judged, draft, candidate)
-
-    async def _send(self, prepared: PreparedRound) -> list[OrderResult]:
+    async def _send(self) -> list[OrderResult]:
         """Send all orders at once; collect until enough miners have answered (the quorum) or the time is up."""
         ctx = self._ctx
+        prepared = self._prepared
         blobs = {Digest(blob.ref.digest): blob for blob in (*prepared.snapshot.every_blob, *ctx.orders.documents)}
         lasting = ctx.training.versions.lasting
         limit = wait_limit(ctx.config, prepared.roster, prepared.plan.record, ctx.workload, lasting=lasting)
@@ -242,7 +218,7 @@ class Leading:
         now = self.now
         step = decided.step
         combined = decided.aggregated.combined
-        miners = decided.miner_records(speculates=self._speculator is not None)
+        miners = decided.miner_records()
         plan = self._prepared.plan.record
         if ctx.ending.cause is EndCause.EARLY_STOP:  # followers must know that the round is the last
             plan = replace(plan, limit="end")
@@ -269,13 +245,3 @@ class Leading:
             miners=miners,
             evidence=decided.exact.added_to(no_evidence(ctx.config.ranking)),
         )
-
-
-def _speculator_of(config: ValidatorConfig, training: Training, prepared: PreparedRound) -> Speculator | None:
-    """Return what lets the miners begin the next round before this one is checked; None if they must wait for it."""
-    speculator = prepared.planner.speculator_for(prepared.selection)
-    n_orders = len(prepared.orders)
-    all_have_orders = n_orders == len(prepared.selection.miners)
-    if speculator and all_have_orders and is_predictable(config, training, prepared.plan.record, n_orders):
-        return speculator
-    return None

@@ -38,7 +38,6 @@ from fedgpt2.validator.mode import Mode, OwnMachine
 from fedgpt2.validator.news import Newsroom
 from fedgpt2.validator.round_roles import RoundListener
 from fedgpt2.validator.run_summary import run_start
-from fedgpt2.validator.speculation import Speculator
 from fedgpt2.validator.startup import LoadedRun, Start, open_text, prepare_run
 
 if TYPE_CHECKING:
@@ -119,7 +118,7 @@ class LeaderStart(Start):
         return collector
 
     async def complete(self, ctx: RunContext) -> RunContext:
-        """Add the followers, the mirror and the speculation, and begin to pay on the subnet."""
+        """Add the followers and the mirror, and begin to pay on the subnet."""
         config = ctx.config
         subnet = self.subnet
         notice = self.observer.notice
@@ -140,8 +139,7 @@ class LeaderStart(Start):
             addresses = addresses_of(config)
             payment = Payment(subnet, self.signer, addresses, self.discovery, ctx.ranking, notice, self.by_epochs)
             ctx.collector.spawn(repeat(subnet, payment.poll, notice))
-        speculator = Speculator(self.discovery.shared) if self.discovery.shared else None
-        return replace(ctx, listener=listener, mirror=mirror, speculator=speculator)
+        return replace(ctx, listener=listener, mirror=mirror)
 
     async def stopped(self, directory: RunDirectory) -> None:
         """Report the end that the run has, or else this one."""

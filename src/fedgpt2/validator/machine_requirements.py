@@ -240,10 +240,8 @@ def _needs_on(config: ValidatorConfig, device: torch.device, *, miners: int, lea
         checkpoints=config.checkpoint.keep,
         on_cpu=device.type == "cpu",
     )
-    if miners and may_share_memory(config):  # a segment for the weights, and with a GPU one for the candidate
-        segment = codec.get(config.codec.state, "state").longest_body(schema)
-        has_candidate = device.type == "cuda" and not buffers["weights"].on_host
-        needed = replace(needed, memory=needed.memory + segment * (2 if has_candidate else 1))
+    if miners and may_share_memory(config):  # a segment for the weights
+        needed = replace(needed, memory=needed.memory + codec.get(config.codec.state, "state").longest_body(schema))
     if updates:  # also on disk: the updates, and complete weights for new miners, at times two versions of them
         needed = replace(needed, checkpoints=needed.checkpoints + 3 * body)
     return replace(needed, memory=needed.memory + _base_on_host(config, device))

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.errors import CorpusError
 from fedgpt2.network.link.interface import IssuedOrder
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.protocol.deal import Deal
@@ -16,13 +15,11 @@ from fedgpt2.validator.miner_selection import Selection, first_miners, tell_excl
 from fedgpt2.validator.miners.orders import OrderBook
 from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.roster import Roster
-from fedgpt2.validator.plan.round_plan import stored_plan
-from fedgpt2.validator.plan.schedule import Position, instructions, is_over, lengthened
+from fedgpt2.validator.plan.schedule import Position, instructions
 from fedgpt2.validator.plan.speed import Lead
 from fedgpt2.validator.plan.workload import Workload
 from fedgpt2.validator.round_planner import Planner
 from fedgpt2.validator.round_state import Clock, RoundState
-from fedgpt2.validator.speculation import NextRound
 from fedgpt2.validator.step.training_state import Buffers
 from fedgpt2.validator.step.weights_snapshot import Snapshot
 
@@ -37,27 +34,11 @@ class PreparedRound:
     snapshot: Snapshot  # the weights that they name
     orders: Sequence[IssuedOrder]
     planner: Planner
-    writer: "OrderWriter"
 
     @property
     def roster(self) -> Roster:
         """The round's miners, of which only those with an order have a slot."""
         return self.selection.roster
-
-    def draft_after(self, present: Position) -> NextRound | None:
-        """Plan the next round for the same miners, without storing anything; None if there is none. Blocking."""
-        planner = self.planner
-        selection = self.selection
-        if is_over(lengthened(planner.config, planner.workload.lengthening), present):
-            return None
-        position = Position(present.round + 1, present.after)
-        stored = stored_plan(planner.ledger.plan(position.round), selection.roster.slots)
-        try:
-            plan = stored or planner.new_plan(selection, position)
-            deal = planner.deal(selection, self.deal.rest if self.deal else planner.workload.deck, plan)
-            return NextRound(position, plan, self.writer.write(selection, position, plan, deal, self.snapshot))
-        except CorpusError:  # the present round has its text; the next one meets this error itself, and reports it
-            return None
 
 
 async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> PreparedRound:
@@ -83,7 +64,7 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     if not ctx.config.chain.netuid:  # a stranger could ask for a closing round again and again
         selection = dataclasses.replace(selection, leaving=leaving)
     plan = await now.work("snapshot", planner.plan, selection)
-    deal = await now.work("snapshot", planner.deal, selection, workload.deck, plan)
+    deal = await now.work("snapshot", planner.deal, selection, plan)
 
     # encode the weights once for all miners, and write the orders
     if plan.record.streaming and selection.roster.having(MinerStatus.JOINING):  # their downloads must outlast the round
@@ -97,8 +78,7 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
         workload=workload,
         mirror=ctx.mirror,
     )
-    position = Position(now.number, workload.tokens)
-    orders = await now.work("snapshot", writer.write, selection, position, plan, deal, snapshot)
+    orders = await now.work("snapshot", writer.write, selection, plan, deal, snapshot)
     left_out = plan.record.left_out
     tell_excluded(collector, selection, connected, left_out)
     for hotkey in left_out.keys() & selection.roster.slots.keys():
@@ -109,7 +89,7 @@ async def prepare_round(ctx: RunContext, now: RoundState, *, everyone: bool) -> 
     roster = selection.roster.without(ctx.outlook.waiting).with_orders(
         asked, left_out, () if is_closing else plan.outside
     )
-    return PreparedRound(dataclasses.replace(selection, roster=roster), plan, deal, snapshot, orders, planner, writer)
+    return PreparedRound(dataclasses.replace(selection, roster=roster), plan, deal, snapshot, orders, planner)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,17 +103,15 @@ class OrderWriter:
     workload: Workload
     mirror: Mirror | None
 
-    def write(
-        self, selection: Selection, position: Position, plan: Plan, deal: Deal | None, snapshot: Snapshot
-    ) -> list[IssuedOrder]:
+    def write(self, selection: Selection, plan: Plan, deal: Deal | None, snapshot: Snapshot) -> list[IssuedOrder]:
         """Write the orders of the plan. Blocking."""
         miners = selection.miners
-        planned = Position(position.round, position.before, sum(plan.windows.values()) * self.seq_len)
+        planned = Position(selection.number, self.workload.tokens, sum(plan.windows.values()) * self.seq_len)
         audited = miners if self.buffers.training.meter.audits(miners) else ()
         leads = self.workload.leads if plan.record.streaming else {}
         logs = {each.hotkey: leads.get(each.hotkey, Lead()).tokens for each in audited if each.writes_log}
         return self.book.write(
-            number=position.round,
+            number=selection.number,
             attempt=selection.attempt,
             parent=snapshot.model,
             state=snapshot.refs,

@@ -1,6 +1,5 @@
 """Get the plan of a round for its selected miners, stored or new, and deal its data. `plan` has the rules."""
 
-import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -11,7 +10,7 @@ from fedgpt2.config.conditions import may_stream
 from fedgpt2.data.corpus import local
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.network.link.connected_miner import ConnectedMiner
-from fedgpt2.protocol.deal import Deal, Deck
+from fedgpt2.protocol.deal import Deal
 from fedgpt2.protocol.round_record import Lengthening
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
@@ -24,9 +23,8 @@ from fedgpt2.validator.plan.cannot_stream import reasons_to_wait
 from fedgpt2.validator.plan.data_supply import Supply
 from fedgpt2.validator.plan.gradient_orders import Plan
 from fedgpt2.validator.plan.round_plan import Outlook, Request, encode_plan, plan_for, stored_plan
-from fedgpt2.validator.plan.schedule import Position, lengthened, revised
+from fedgpt2.validator.plan.schedule import lengthened, revised
 from fedgpt2.validator.plan.workload import Workload
-from fedgpt2.validator.speculation import Speculator
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,65 +38,53 @@ class Planner:
     outlook: Outlook
     ending: Ending
     selector: Selector
-    speculator: Speculator | None
     timed: bool  # whether the miners' times count
     may_lengthen: bool  # whether the run may exceed a typed length
 
-    def speculator_for(self, selection: Selection) -> Speculator | None:
-        """Return the run's speculator, if all these miners share memory with the validator."""
-        speculator = self.speculator
-        return speculator if speculator and speculator.reaches(selection.roster.slots) else None
-
     def plan(self, selection: Selection) -> Plan:
-        """Return the round's stored plan if it is for these miners; else store the drafted or a new one. Blocking."""
-        position = Position(selection.number, self.workload.tokens)
-        drafted = self.speculator.take_plan(position, selection.roster.slots) if self.speculator else None
-        plan = stored_plan(self.ledger.plan(position.round), selection.roster.slots)
+        """Return the round's stored plan if it is for these miners; else store a new one. Blocking."""
+        plan = stored_plan(self.ledger.plan(selection.number), selection.roster.slots)
         if plan is None or (plan.record.streaming and not self._can_stream(selection, plan)):
-            plan = drafted if drafted and self.speculator_for(selection) else self.new_plan(selection, position)
-            self.ledger.store_plan(position.round, encode_plan(plan))
+            plan = self._new_plan(selection)
+            self.ledger.store_plan(selection.number, encode_plan(plan))
         return plan
 
-    def new_plan(self, selection: Selection, position: Position) -> Plan:
-        """Plan a round of these miners at this `position`, without storing anything. Blocking."""
+    def _new_plan(self, selection: Selection) -> Plan:
         miners = selection.miners
-        speculator = self.speculator_for(selection)
         audited = self.selector.are_audited(miners)
         request = Request(
-            position.round,
+            selection.number,
             group=self.selector.group(selection, self.outlook) if self.selector.adapts else None,
             timed=self.timed,
             trust=self.selector.trust(miners),
             bounds=fair_orders(self.config, miners) if audited else {},
-            overheads=speculator.overheads if speculator else None,
             downloading=selection.downloading,
             audited=audited,
             may_close=not selection.everyone,
             stops=self.ending.cause is not None,
         )
-        lengthening = self._lengthening(position)
-        workload = dataclasses.replace(self.workload, tokens=position.before)
-        plan = plan_for(lengthened(self.config, lengthening), workload, self._supply(selection), request)
+        lengthening = self._lengthening()
+        plan = plan_for(lengthened(self.config, lengthening), self.workload, self._supply(selection), request)
         return structs.replace(plan, record=structs.replace(plan.record, lengthening=lengthening))
 
-    def _lengthening(self, position: Position) -> Lengthening | UnsetType:
+    def _lengthening(self) -> Lengthening | UnsetType:
         """Return what makes up for the tokens that streaming wastes."""
         outlook = self.outlook
         lengthening = self.workload.lengthening
         if self.may_lengthen and self.config.tokens and outlook.token_factor:
-            left = lengthened(self.config, lengthening).tokens - position.before
+            left = lengthened(self.config, lengthening).tokens - self.workload.tokens
             seq_len = self.corpus.manifest.seq_len
             lengthening = revised(lengthening, outlook.token_factor, left, outlook.round_tokens, seq_len)
         return UNSET if lengthening == self.workload.lengthening == Lengthening() else lengthening
 
-    def deal(self, selection: Selection, deck: Deck, plan: Plan) -> Deal | None:
-        """Take the sequences of the planned orders from `deck`. Blocking."""
+    def deal(self, selection: Selection, plan: Plan) -> Deal | None:
+        """Take the sequences of the planned orders from the run's deck. Blocking."""
         seq_len = self.corpus.manifest.seq_len
         named = plan.record.next_tokens
         ahead = {
             miner.hotkey: named.get(miner.hotkey, 0) // seq_len for miner in selection.miners if miner.computes_ahead
         }
-        return self._supply(selection).deal(deck, plan.windows, ahead)
+        return self._supply(selection).deal(self.workload.deck, plan.windows, ahead)
 
     def _supply(self, selection: Selection) -> Supply:
         dealt_to = {miner.hotkey for miner in selection.miners if miner.knows_epochs}

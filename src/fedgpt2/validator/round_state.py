@@ -167,11 +167,11 @@ class Decided:
     initial_val_loss: float | None = None  # before the first step; only in round 1
     exact: ExactChecks = field(default_factory=ExactChecks)  # a follower takes the leader's
 
-    def miner_records(self, *, speculates: bool) -> tuple[MinerRecord, ...]:
-        """Return the miners' parts of the record, without ranking. `speculates`: they may have begun before orders."""
+    def miner_records(self) -> tuple[MinerRecord, ...]:
+        """Return the miners' parts of the record, without ranking."""
         combined = self.aggregated.combined
         results = self.aggregated.results
-        return tuple(_miner_record(each, combined, self.step, speculates=speculates) for each in results)
+        return tuple(_miner_record(each, combined, self.step) for each in results)
 
 
 @dataclass(frozen=True)
@@ -192,7 +192,7 @@ def admitted_in(results: Sequence[AdmissionResult]) -> list[AdmittedGradient]:
     return [each.gradient for each in results if each.gradient is not None]
 
 
-def _miner_record(result: AdmissionResult, combined: Combined, step: Step, *, speculates: bool) -> MinerRecord:
+def _miner_record(result: AdmissionResult, combined: Combined, step: Step) -> MinerRecord:
     """Return one miner's part of the record. `claimed_loss` is the loss that the miner reports, unchecked."""
     issued = result.result.issued
     received = result.result.received
@@ -211,7 +211,7 @@ def _miner_record(result: AdmissionResult, combined: Combined, step: Step, *, sp
         reason=failure.reason.value if failure else None,
         detail=failure.detail if failure else None if weight else why_dropped,
         claimed_loss=received.contribution.claimed_loss if received else None,
-        claimed_seconds=max(0.0, received.contribution.seconds) if received and (continuous or speculates) else UNSET,
+        claimed_seconds=max(0.0, received.contribution.seconds) if received and continuous else UNSET,
         tokens=issued.tokens,
         seconds=round(max(traffic.sent, traffic.described, traffic.received, traffic.given_up), 4),
         waited=round(traffic.waited, 4),

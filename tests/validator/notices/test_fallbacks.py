@@ -30,13 +30,6 @@ def test_what_rules_out_streaming_is_named_if_other_machines_may_take_part(typed
     assert not notices(f"--validator.port 8089 --round.streaming off {typed}")
 
 
-@pytest.mark.parametrize("typed", ["--codec.update int4", "--aggregation.rule median"])
-def test_what_rules_out_speculation_is_named_on_a_gpu(typed):
-    (line,) = notices(f"--axons 8091 --device cuda {typed}")
-    assert typed.split()[0] in line
-    assert not notices(f"--axons 8091 --device cpu {typed}")
-
-
 def test_what_adapters_turn_off_is_named():
     screen, memory = notices(f"--axons 8091 --device cuda {LORA}")
     assert "backdoors" in screen

@@ -1,7 +1,5 @@
 """`fedgpt2 plan` knows miners on the validator's machine, the slots, and the time of the audits."""
 
-import sys
-
 import pytest
 
 import fedgpt2
@@ -18,13 +16,10 @@ def test_local_miners_need_no_link():
     assert fedgpt2.forecast(**slow, local=3).hours == fedgpt2.forecast(speeds=slow["speeds"], local=3).hours
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="miners speculate only there")
-@pytest.mark.parametrize(("count", "shared", "unshared"), [(3, 2.4, 3.04), (5, 1.79, 1.83), (8, 1.5, 1.4)])
-def test_local_miners_take_the_hours_of_emulated_a100s(count, shared, unshared):
-    found = fedgpt2.forecast(speeds=["135000"] * count, local=count, tokens=2_500_000_000)
-    assert found.hours == pytest.approx(shared, rel=0.05)
-    assert found.hours_unshared == pytest.approx(unshared, rel=0.05)
-    assert (found.hours < found.hours_unshared) == (shared < unshared)
+def test_local_miners_wait_for_the_validator_in_each_round():
+    quick, slow = (fedgpt2.forecast(speeds=["135000"] * 3, local=3, validator={"pause": each}) for each in (0.1, 0.6))
+    assert slow.round_seconds == pytest.approx(quick.round_seconds + 0.5)
+    assert slow.hours > quick.hours
 
 
 @pytest.mark.parametrize("streaming", ["planned", "off"])
@@ -34,7 +29,7 @@ def test_a_machine_that_gets_no_orders_changes_nothing(local, streaming):
     alone = fedgpt2.forecast(speeds=["135000"] * local, **usual)
     beside = fedgpt2.forecast(speeds=["135000"] * (local + 1), **usual)
     assert beside.left_out.keys() == {local + 1}
-    for name in ("hours", "hours_unshared", "group_tokens", "way", "round_seconds"):
+    for name in ("hours", "group_tokens", "way", "round_seconds"):
         assert getattr(beside, name) == getattr(alone, name)
 
 

@@ -12,11 +12,11 @@ from fedgpt2.config import Codec, Model, Optimizer, ValidatorConfig
 from fedgpt2.config.defaults import resolve
 from fedgpt2.errors import UsageError
 from fedgpt2.validator.plan.best_group import best_group, why_not, without_stragglers
-from fedgpt2.validator.plan.forecast import Candidate, Forecaster, Machine, speculation_estimate
+from fedgpt2.validator.plan.forecast import Candidate, Forecaster, Machine
 from fedgpt2.validator.plan.lineup import Lineup
 from fedgpt2.validator.plan.round_plan import forecast_of
 from fedgpt2.validator.plan.run_sizes import run_of
-from fedgpt2.validator.plan.schedule import Overheads, round_tokens
+from fedgpt2.validator.plan.schedule import round_tokens
 from fedgpt2.validator.plan.workload import max_outliers
 
 SPEED = 110_000
@@ -51,21 +51,6 @@ def test_home_links_stream_and_local_miners_send_gradients():
     assert chosen([remote()] * 8).estimate.exchange is not None
     assert chosen([LOCAL] * 8).estimate.exchange is None
     assert chosen([LOCAL] * 8, streaming="on").estimate.exchange is not None
-
-
-def test_the_forecast_credits_miners_that_compute_while_the_validator_checks():
-    what = replace(run(), pause=3.0)
-    waiting = chosen([LOCAL] * 4, what)
-
-    def speedup(overheads):
-        estimate = speculation_estimate(what, waiting.machines.values(), overheads, most=4.0)
-        forecast = forecast_of(what, replace(waiting, estimate=estimate))
-        return forecast.alone / forecast.seconds
-
-    assert waiting.estimate.seconds > what.tokens / SPEED
-    assert 2 < speedup(Overheads(pause=0.3, cycle=3.0)) < 3
-    assert speedup(Overheads(pause=0.0, cycle=0.0)) == pytest.approx(4, rel=1e-3)
-    assert speedup(Overheads(pause=0.3, cycle=30.0)) < 1
 
 
 def test_slower_links_get_fewer_bits_or_longer_rounds():

@@ -1,27 +1,14 @@
-"""Estimate what audits, exact checks and the validator's other work cost a run.
-
-A running validator measures its times. Those here are estimates for A100s, from the work that an emulator counted.
-"""
+"""Estimate what audits and exact checks cost a run. A running validator measures these times instead."""
 
 import math
-from collections.abc import Sequence
 from statistics import fmean
 
-from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.step_log import STATE, upload_share
 from fedgpt2.validator.audit.log_request import part_windows
 from fedgpt2.validator.audit.work_logs import check_tokens, usual_chance
 from fedgpt2.validator.plan.forecast import Estimate, Run
 from fedgpt2.validator.plan.lineup import Lineup
-from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, round_tokens, token_factor
 
-# Seconds of a round with speculation, for a billion parameters: a fixed part, and one for each miner.
-_PAUSE = (0.4, 0.2)
-_CYCLE = (1.6, 0.6)  # without audits
-_BESIDE = (0.5, 0.13)  # the validator's work on its GPU while the miners compute, without audits
-_AUDIT = 2.5  # the time of an audited token, in tokens of training
-_COMPUTING = 0.93  # the share of a miner's speed that its work log and the evaluations leave
-_STAGES = 50  # of the run, each with one batch size
 _ROUNDING_TOKENS = 2700  # take as long as rounding and hashing the weights of a step (benchmarks/attacks/states.py)
 
 
@@ -38,35 +25,6 @@ def audited_tokens(run: Run, tokens: float, estimate: Estimate | None = None) ->
         _, answer_bytes = estimate.exchange.bytes(run.parameters)
     parts = math.ceil(windows / part_windows(windows, run.seq_len, step=step, answer_bytes=answer_bytes))
     return min(1.0, usual_chance(parts)) * check_tokens(round(tokens), parts)
-
-
-def local_estimate(config: ValidatorConfig, run: Run, speeds: Sequence[float], *, is_sharing: bool) -> Estimate:
-    """Return the estimate of a resolved run that speculates on GPUs with these `speeds`, in tokens a second.
-
-    The first GPU has the validator. `is_sharing`: whether it also has a miner, as each of the others does.
-    """
-    miners = speeds if is_sharing else speeds[1:]
-    speed = _COMPUTING * sum(miners)
-    pause, cycle, beside = (
-        (fixed + each * len(miners)) * run.parameters / 1e9 for fixed, each in (_PAUSE, _CYCLE, _BESIDE)
-    )
-    seconds = 0.0
-    rounds = 0.0
-    tokens = 0.0
-    for stage in range(_STAGES):
-        scheduled = round_tokens(config, int((stage + 0.5) / _STAGES * run.tokens))
-        audited = sum(audited_tokens(run, scheduled * each / sum(miners)) for each in miners)
-        audits = _AUDIT * audited / speeds[0]
-        shared = beside + audits if is_sharing else 0.0  # seconds for which miner and validator delay each other
-        overheads = Overheads(pause, cycle + audits + shared)
-        batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch)
-        lost = shared * speeds[0]  # tokens
-        count = run.tokens / _STAGES * token_factor(batch / scheduled) / batch
-        seconds += count * max((batch + lost) / speed + pause, overheads.cycle)
-        rounds += count
-        tokens += count * batch
-    factor = tokens / run.tokens
-    return Estimate(seconds / factor, seconds / rounds, token_factor=factor)
 
 
 def exact_check_seconds(run: Run, choice: Lineup, period_rounds: int, *, has_base: bool) -> float:

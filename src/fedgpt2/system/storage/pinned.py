@@ -14,8 +14,7 @@ import torch
 from torch import Tensor
 
 _LOGGER = logging.getLogger(__name__)
-_PORTABLE = 0x1  # flags of cudaHostRegister
-_READ_ONLY = 0x8
+_PORTABLE = 0x1  # a flag of cudaHostRegister
 
 
 def host_buffer(size: int, device: torch.device | None = None) -> Tensor:
@@ -48,18 +47,18 @@ def lasting_zeros(size: int, device: torch.device) -> Tensor:
     Before 2.13, torch rounds a pinned buffer up to a power of two, and keeps it for good.
     """
     memory = (ctypes.c_uint8 * size).from_buffer(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE))
-    if _register(memory, device, _PORTABLE):
+    if _register(memory, device):
         _LOGGER.info("the driver pins no further %d bytes; copies to and from %s take longer", size, device)
     return torch.frombuffer(memory, dtype=torch.uint8)
 
 
-def pin_in_place(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device, *, writable: bool) -> None:
+def pin_in_place(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device) -> None:
     """Pin mapped memory for a CUDA `device`, until `memory` is freed. If the driver refuses, copies are slower."""
-    if error := _register(memory, device, _PORTABLE if writable else _PORTABLE | _READ_ONLY):
+    if error := _register(memory, device):
         _LOGGER.warning("%s cannot pin shared memory (CUDA error %d), so its copies take longer", device, error)
 
 
-def _register(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device, flags: int) -> int:
+def _register(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device) -> int:
     """Pin `memory` until it is freed; return 0, or CUDA's code of the error."""
     runtime = torch.cuda.cudart()  # type: ignore[no-untyped-call]
     address = ctypes.addressof(memory)
@@ -69,7 +68,7 @@ def _register(memory: "ctypes.Array[ctypes.c_uint8]", device: torch.device, flag
             runtime.cudaHostUnregister(address)
 
     with torch.cuda.device(device):
-        error = int(runtime.cudaHostRegister(address, len(memory), flags))
+        error = int(runtime.cudaHostRegister(address, len(memory), _PORTABLE))
     if not error:
         weakref.finalize(memory, unpin).atexit = False
         return 0

@@ -54,7 +54,6 @@ class Segment:
         self._memory = (ctypes.c_uint8 * len(mapping)).from_address(address)
         vars(self._memory)["mapping"] = mapping
         self.bytes = np.frombuffer(memoryview(self._memory), np.uint8)
-        self._writable = writable
         self._pin_tried = False
 
     @classmethod
@@ -80,7 +79,7 @@ class Segment:
         return cls(descriptor, writable=False)
 
     def pin(self, device: torch.device) -> None:
-        """Let a CUDA `device` copy from or to the segment directly, if its driver allows it. The first call blocks."""
+        """Let a CUDA `device` write directly to a created segment, if its driver allows it. The first call blocks."""
         if device.type == "cuda" and not self._pin_tried:
             self._pin_tried = True
-            pin_in_place(self._memory, device, writable=self._writable)
+            pin_in_place(self._memory, device)

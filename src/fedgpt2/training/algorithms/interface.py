@@ -68,7 +68,6 @@ class MinerHalf(ABC):
 
     name: ClassVar[str]  # for messages
     is_gradient: ClassVar[bool]  # whether the answer is the mean gradient of the text, on which audits can rely
-    stateless: ClassVar[bool] = False  # whether computing changes no state, so that a speculation can be dropped
     takes_steps: ClassVar[bool] = False  # whether a miner steps an optimizer
     buffers: ClassVar[int] = 0  # the miner's memory besides weights and answer, in copies of the model
     offloads: ClassVar[bool] = False  # whether a miner's buffers on a GPU are those of a `MinerLayout`

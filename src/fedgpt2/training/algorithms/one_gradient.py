@@ -12,7 +12,6 @@ class OneGradient(Algorithm):
     name = "one gradient"
     strategy = STRATEGY
     is_gradient = True
-    stateless = True
 
     def fits(self, config: RunConfig, plan: PlanRecord | None) -> bool:
         """Return True: any round that asks for no other algorithm has this one."""

@@ -124,19 +124,6 @@ class Replica:
             self._host.copy_(weights)  # much faster than decoding the updates on the host, too
         return weights
 
-    def load_candidate(self, codec: Codec, layout: Layout, data: memoryview) -> FlatState:
-        """Replace the weights by encoded ones whose digest is not known yet, and return them. Blocking."""
-        self.held = None
-        self._for_host = None
-        codec.decode_into(layout, data, self._weights.flat)
-        return self._weights
-
-    def hash_candidate(self, codec: Codec, layout: Layout, data: memoryview) -> Digest:
-        """Compute the digest of what `load_candidate` has loaded. Blocking; like `check`, it uses only the host."""
-        if self._host is not self._weights:
-            codec.decode_into(layout, data, self._host.flat)
-        return model_digest(self.schema, self._host.memory(), threads=torch.get_num_threads())
-
     def check(self, parent: Digest) -> None:
         """Raise Refused(wrong_state) unless the loaded weights have the digest `parent`. Blocking.
 

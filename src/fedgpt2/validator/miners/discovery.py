@@ -118,7 +118,7 @@ class Discovery:
         `shared`: for the miners on this machine that offer it. `run`: its settings; without them no miner streams.
         `base`: what its miners must have loaded before they are connected.
         """
-        self.shared = shared
+        self._shared = shared
         self._run = run
         self._base = base
         self._session = session
@@ -346,7 +346,7 @@ class Discovery:
             invited=self._is_invited(hotkey),
         )
         offered = miner.loopback and info.shares_memory
-        shared = self.shared.client(hotkey, client.address.port) if self.shared and offered else None
+        shared = self._shared.client(hotkey, client.address.port) if self._shared and offered else None
         hung_up = partial(has_hung_up, self._session, axon.name)
         self._collector.connect(DialLink(client, miner, self._limits, partial(self._lost, axon), shared, hung_up))
 

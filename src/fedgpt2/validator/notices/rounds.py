@@ -3,7 +3,7 @@
 from collections import Counter
 
 from fedgpt2.config import ValidatorConfig
-from fedgpt2.config.conditions import REMOTE, downloads_outlast_rounds, may_share_memory
+from fedgpt2.config.conditions import downloads_outlast_rounds
 from fedgpt2.errors import Culprit
 from fedgpt2.protocol.round_record import Limit, PlanRecord, RoundRecord
 from fedgpt2.reporting.observe.among_friends import is_among_friends
@@ -51,9 +51,7 @@ class Watch:
         self._config = config
         self._fallbacks = fallback_notices(config)
         self._rule = config.aggregation.rule
-        # with shared memory, the advised codecs would only end the speculation
-        shares = config.axons.addresses and not REMOTE.holds(config) and may_share_memory(config)
-        self._advise = not shares and not config.codec.sends_updates and algorithm_of(config).is_gradient
+        self._advise = not config.codec.sends_updates and algorithm_of(config).is_gradient
         self._observer = observer
         self._told: set[tuple[str, str]] = set()
         self._limits: Counter[Limit] = Counter()

@@ -26,7 +26,7 @@ from fedgpt2.protocol.round_record import StreamRecord
 from fedgpt2.protocol.streaming import BITS, FRAGMENTS, Fragment
 from fedgpt2.training.optim.streaming_hyperparameters import equal_miners
 from fedgpt2.types import Hotkey
-from fedgpt2.validator.plan.schedule import Overheads, fastest_batch, token_factor
+from fedgpt2.validator.plan.schedule import token_factor
 from fedgpt2.validator.plan.workload import upper_quartile
 
 _DRIFT = 13.0  # c
@@ -157,18 +157,6 @@ def estimates(run: Run, machines: Sequence[Machine], *, duplex: bool = True) -> 
         # Larger fragments of a whole model would cost its machines more time and memory than they gain.
         is_free = run.has_adapters and min_period(run, machines, frequent) <= usual.period
         yield streaming_estimate(run, machines, frequent) if is_free else usual
-
-
-def speculation_estimate(run: Run, machines: Collection[Machine], overheads: Overheads, most: float) -> Estimate:
-    """Return the duration of a `run` whose `machines` begin each gradient while the validator checks the last one.
-
-    `overheads`: the validator's seconds in each round.
-    `most`: the largest multiple of the run's batch size that may be used to hide them.
-    """
-    speed = sum(each.speed for each in machines)
-    batch = fastest_batch(run.batch, speed, overheads, most)
-    period = max(batch / speed + overheads.pause, overheads.cycle)
-    return Estimate(run.tokens / batch * period, period, token_factor=token_factor(batch / run.batch))
 
 
 def min_period(run: Run, machines: Collection[Machine], exchange: Exchange) -> float:

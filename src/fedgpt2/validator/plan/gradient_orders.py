@@ -5,8 +5,7 @@ the round. These limits come first; `PlanRecord.limit` names the one that kept t
 
     growth     an order has at most twice the tokens of the miner's last one; the first has 8 windows; without a work
                log, it stops growing where its audit would be unfair (`bounds`)
-    batch      all orders together have no more tokens than are useful in one round (`schedule.round_tokens`),
-               or than reach a loss soonest if the miners speculate (`schedule.fastest_batch`)
+    batch      all orders together have no more tokens than are useful in one round (`schedule.round_tokens`)
     share      under a robust rule, each of n miners gets at most 4 / (3 n) of the tokens: a quarter at most a third;
                the bound rises to all tokens as audits verify the miner's work (`Trust.history`)
     text       a round has at most one epoch; a miner that cannot read epochs has only the pages of its slot
@@ -28,7 +27,7 @@ from msgspec import Struct
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.protocol.round_record import Limit, PlanRecord
 from fedgpt2.types import Hotkey, Trust
-from fedgpt2.validator.plan.schedule import FIRST_WINDOWS, Overheads, fastest_batch, largest_round, round_tokens
+from fedgpt2.validator.plan.schedule import FIRST_WINDOWS, round_tokens
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.workload import Workload, late_after, upper_quartile
 
@@ -37,7 +36,6 @@ DEADLINE_SHARE = 0.5  # share of the deadline for which orders are planned
 _MAX_WINDOWS = 1 << 16  # an order lists its windows, and must fit into a message
 _FASTEST = 1e-9  # seconds per token of a miner that answered at once
 _BISECTIONS = 40
-_LONG = 1e5  # seconds in which every miner computes many windows
 _ROUNDING = 1e-6  # windows; a number that floats miss by less counts as reached
 
 # for --data.windows
@@ -97,7 +95,6 @@ def plan_round(
     robust: bool = True,
     trust: Mapping[Hotkey, Trust] | None = None,
     bounds: Mapping[Hotkey, int] | None = None,
-    overheads: Overheads | None = None,
     whole_batch: bool = False,
 ) -> Plan:
     """Return the plan of a round that does not stream: each miner's number of sequences.
@@ -111,7 +108,6 @@ def plan_round(
     `robust`: whether the aggregation rule tolerates hostile miners, so that no miner may have too large a share.
     `trust`: the audit history of some miners, which lifts the cap on their share.
     `bounds`: the most tokens of an order for the miners without a work log.
-    `overheads`: the validator's times, if the miners speculate (see `Overheads`).
     `whole_batch`: whether to fill the scheduled batch even if a smaller one would keep the miners busy. The orders of
     miners of unknown speed then come on top of the batch.
     """
@@ -129,12 +125,7 @@ def plan_round(
         windows = [min(count, room.get(hotkey, count)) for hotkey, count in zip(able, wanted, strict=True)]
         limit: Limit = "fixed" if windows == wanted and 0 not in room.values() else "text"
     else:
-        batch = 0
-        if overheads:
-            speed = seq_len * _joint_rate(miners, robust=robust)
-            scheduled = round_tokens(config, workload.tokens)
-            batch = fastest_batch(scheduled, speed, overheads, config.optimizer.batch_stretch) // seq_len
-        windows, limit = _sized(config, workload, miners, seq_len, batch, robust=robust, whole_batch=whole_batch)
+        windows, limit = _sized(config, workload, miners, seq_len, robust=robust, whole_batch=whole_batch)
     given = dict.fromkeys(hotkeys, 0) | dict(zip(able, windows, strict=True))
     return Plan(given, _record(miners, windows, workload.pause, limit))
 
@@ -148,22 +139,11 @@ def _worker(speed: Speed, seq_len: int, room: int, trust: Trust, bound: int | No
     return Worker(seconds, speed.transfer, max(1, grown), min(room, _MAX_WINDOWS), trust.history)
 
 
-def _joint_rate(miners: Sequence[Worker], *, robust: bool) -> float:
-    """Return the sequences a second that the miners of known speed compute together.
-
-    `robust`: whether each miner's share is capped (`max_share`), which leaves fast ones partly idle.
-    """
-    known = [each for each in miners if each.seconds is not None]
-    windows = [math.ceil(_LONG / (each.seconds or _LONG)) for each in known]
-    return sum(_bounded(known, windows) if robust else windows) / _LONG
-
-
 def _sized(
     config: ValidatorConfig,
     workload: Workload,
     miners: Sequence[Worker],
     seq_len: int,
-    batch: int,
     *,
     robust: bool,
     whole_batch: bool,
@@ -172,18 +152,16 @@ def _sized(
 
     The total is bounded by the scheduled batch, and by what is left of `--tokens`, which the last round may slightly
     exceed. Every miner gets at least one sequence, even if the total then exceeds its bound.
-    `batch`: a number of sequences that replaces the scheduled batch if it is larger, up to `largest_round`.
-    `plan_round` explains the other arguments.
+    `plan_round` explains the arguments.
     """
-    largest = largest_round(config, workload.tokens) // seq_len
-    useful = max(1, round_tokens(config, workload.tokens) // seq_len, min(batch, largest))
+    useful = max(1, round_tokens(config, workload.tokens) // seq_len)
     left = -((workload.tokens - config.tokens) // seq_len) if config.tokens else useful
     total = min(useful, left)
     fair = max(1, total // len(miners))  # the most for a miner whose speed is not known
 
     def orders(seconds: float) -> list[int]:
         wanted = [min(each.within(seconds), fair if each.seconds is None else total) for each in miners]
-        return _bounded(miners, wanted) if robust else wanted
+        return bounded(wanted, [each.history for each in miners]) if robust else wanted
 
     def in_batch(seconds: float) -> int:
         # beside a host, a newcomer's first orders come on top of the batch, because they may never be answered
@@ -233,10 +211,6 @@ def _limit(miners: Sequence[Worker], windows: Sequence[int], seconds: float) -> 
             found.add("share")
     first: tuple[Limit, ...] = ("text", "growth", "share")
     return next((limit for limit in first if limit in found), None)
-
-
-def _bounded(miners: Sequence[Worker], wanted: Sequence[int]) -> list[int]:
-    return bounded(wanted, [each.history for each in miners])
 
 
 def _fixed(windows: int, workload: Workload, hotkeys: Sequence[Hotkey], seq_len: int) -> list[int]:

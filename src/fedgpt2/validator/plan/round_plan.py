@@ -21,12 +21,11 @@ from fedgpt2.validator.audit.short_answers import has_short_answers
 from fedgpt2.validator.plan.candidates import Group, as_believed
 from fedgpt2.validator.plan.cannot_stream import TRIED, reasons_to_wait
 from fedgpt2.validator.plan.data_supply import Supply
-from fedgpt2.validator.plan.forecast import WORTH, Run, speculation_estimate
+from fedgpt2.validator.plan.forecast import WORTH, Run
 from fedgpt2.validator.plan.gradient_orders import Plan, plan_round
 from fedgpt2.validator.plan.lineup import Lineup, closing_lineup, lineup_for, time_outside
 from fedgpt2.validator.plan.membership import Weights
 from fedgpt2.validator.plan.run_sizes import run_for
-from fedgpt2.validator.plan.schedule import Overheads
 from fedgpt2.validator.plan.speed import Speed
 from fedgpt2.validator.plan.streaming_orders import StreamTerms, plan_streaming
 from fedgpt2.validator.plan.workload import Workload
@@ -48,10 +47,9 @@ class Request:
 
     number: int  # of the round
     group: Group | None = None  # without it, all miners work, and none streams
-    timed: bool = True  # this and the next three: see `plan_round`
+    timed: bool = True  # this and the next two: see `plan_round`
     trust: Mapping[Hotkey, Trust] = field(default_factory=dict)
     bounds: Mapping[Hotkey, int] = field(default_factory=dict)
-    overheads: Overheads | None = None
     downloading: Collection[Hotkey] = ()  # The last orders of these miners are still open, so they get no new ones.
     audited: bool = False  # if so, and the data `has_short_answers`, miners do not stream
     may_close: bool = True  # whether streaming ends with a round that exchanges all fragments
@@ -107,7 +105,6 @@ def plan_for(config: ValidatorConfig, workload: Workload, supply: Supply, reques
             robust=rule_of(config.aggregation.rule).robust,
             trust=request.trust,
             bounds=request.bounds,
-            overheads=request.overheads,
             whole_batch=bool(group and group.gain.alone),
         )
 
@@ -116,7 +113,7 @@ def plan_for(config: ValidatorConfig, workload: Workload, supply: Supply, reques
     plan = _within_text(size_orders, supply, request.number, left, request.downloading)
     if not (group and lineup and working):
         return plan
-    forecast = _forecast(config, run, request, group, working)
+    forecast = _forecast(config, run, group, working)
     if can_stream and request.number > _SETTLED:
         forecast = _with_obstacle(forecast, group, plan, audited=request.audited)
     record = msgspec.structs.replace(plan.record, forecast=forecast)
@@ -164,14 +161,11 @@ def _within_text(
         room |= {hotkey: windows for hotkey, windows in found.items() if windows < plan.windows[hotkey]}
 
 
-def _forecast(config: ValidatorConfig, run: Run, request: Request, group: Group, lineup: Lineup) -> ForecastRecord:
+def _forecast(config: ValidatorConfig, run: Run, group: Group, lineup: Lineup) -> ForecastRecord:
     """Return the expected duration of the run with `lineup`, and all miners that are left out, for the record."""
-    estimate = lineup.estimate
-    if request.overheads and not estimate.exchange:
-        estimate = speculation_estimate(run, lineup.inside.values(), request.overheads, config.optimizer.batch_stretch)
     roster = group.roster
     earlier = {hotkey: roster.members[hotkey].why for hotkey in sorted(roster.having(MinerStatus.LEFT_OUT))}
-    lineup = replace(lineup, estimate=estimate, left_out={**earlier, **lineup.left_out})
+    lineup = replace(lineup, left_out={**earlier, **lineup.left_out})
     return forecast_of(run, lineup, mirror=bool(config.mirror.store))
 
 

@@ -5,9 +5,7 @@ Progress is counted in tokens; a setting that is given in rounds counts rounds. 
 """
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from statistics import median_low
 
 from msgspec import UnsetType
 
@@ -18,7 +16,6 @@ from fedgpt2.protocol.streaming import FRAGMENTS
 from fedgpt2.training.algorithms import algorithm_of
 from fedgpt2.training.algorithms.interface import Instructions
 from fedgpt2.training.optim.streaming_hyperparameters import DECAYS, level_decay
-from fedgpt2.validator.plan.workload import upper_quartile
 
 FIRST_WINDOWS = 8  # of a miner whose speed is not known
 
@@ -95,14 +92,6 @@ def round_tokens(config: ValidatorConfig, before: int) -> int:
     first = config.optimizer.first_batch or full // 2
     critical = config.optimizer.critical_batch * (max(before, _YOUNG) / _YOUNG) ** _CRITICAL
     return min(full, first + before // _RAMP, int(critical) or full)
-
-
-def largest_round(config: ValidatorConfig, before: int) -> int:
-    """Return the maximum tokens of a round after `before` tokens, to which speculation may grow it.
-
-    That is `--optimizer.batch`, or the scheduled batch in a run with `--optimizer.first_batch`.
-    """
-    return round_tokens(config, before) if config.optimizer.first_batch else config.optimizer.batch
 
 
 def max_order_windows(config: ValidatorConfig) -> int:
@@ -265,26 +254,6 @@ def _share(part: int, whole: int) -> float:
     return part / whole if whole > 0 else 0.0
 
 
-@dataclass(frozen=True)
-class Overheads:
-    """The validator's seconds in a round with speculation, which lasts max(computing + `pause`, `cycle`).
-
-    Miners speculate when they begin the next gradient on candidate weights, before the last round is committed.
-    """
-
-    pause: float  # from the last gradient to the candidate weights; the miners wait for this
-    cycle: float  # from the last gradient until its round is checked, audited and committed
-
-    @classmethod
-    def usual(cls, rounds: Sequence["Overheads"]) -> "Overheads":
-        """Return the overheads to plan with: the median `pause` and the upper quartile of `cycle` in earlier `rounds`.
-
-        The cycle varies with the audits, and waiting for the validator costs about four times as much as computing for
-        longer than it needs.
-        """
-        return cls(median_low(each.pause for each in rounds), upper_quartile([each.cycle for each in rounds]))
-
-
 def token_factor(multiple: float) -> float:
     """Return the tokens needed for a loss with this `multiple` of the scheduled batch, relative to the schedule's.
 
@@ -294,23 +263,6 @@ def token_factor(multiple: float) -> float:
     3 % of noise). That it also holds for larger models, relative to their scheduled batch, is an assumption.
     """
     return (_NOISE_SCALE + multiple) / (_NOISE_SCALE + 1)
-
-
-def fastest_batch(scheduled: int, speed: float, overheads: Overheads, most: float) -> int:
-    """Return the batch size, in tokens, with which miners on the validator's machine reach a given loss soonest.
-
-    A larger batch has fewer pauses for the same tokens, but needs more tokens for the same loss (`token_factor`).
-
-    `scheduled`: the batch size of the schedule, which is the minimum.
-    `speed`: the tokens a second of all miners together.
-    `overheads`: the validator's seconds in each round.
-    `most`: the maximum, as a multiple of `scheduled`.
-    """
-    # the minimum of token_factor(batch / scheduled) * (1 / speed + pause / batch)
-    balanced = math.sqrt(_NOISE_SCALE * scheduled * speed * overheads.pause)
-    # tokens that fit into the validator's cycle cost no time
-    free = speed * (overheads.cycle - overheads.pause)
-    return int(min(most * scheduled, max(scheduled, balanced, free)))
 
 
 def step_windows(config: ValidatorConfig, seq_len: int, step: int, before: int) -> int:

@@ -1,6 +1,6 @@
 """Estimate a miner's speed from the times of its orders. Its *pace* is the seconds of computing per token.
 
-All times are those of the validator's clock; with two exceptions below, no claim of a miner counts. A miner computes
+All times are those of the validator's clock; with one exception below, no claim of a miner counts. A miner computes
 from when it has the weights until it announces its gradient. The median of its last three answers counts, because
 single answers mislead: a miner that has just started is slow, and one that gets the same order twice answers the second
 time at once. If a miner did not answer in time, its time is taken as three times the time that the validator waited.
@@ -10,9 +10,6 @@ In streaming rounds a miner has begun all of its order ahead, so its time is tha
 answers at once does the clock not show for how long it was idle. Then its own claim counts, down to a quarter of that
 time or to its known pace; a false one gets it a larger order, whose time the clock shows. A miner that was slow or away
 is believed up to the largest order that it has answered before, so that it returns to its share in one step.
-
-A miner that may speculate begins before its order, and hashes beside its next gradient. It is a process of the
-validator's own user, so its claim counts.
 """
 
 from dataclasses import dataclass, field, replace
@@ -86,16 +83,6 @@ class Speed:
             paces = (max(_SLOWER * pace, self.pace or 0.0),) * _REMEMBERED
             return replace(now, paces=paces, is_guess=self.is_guess or not self.paces)
         return now
-
-    def after_speculation(self, tokens: int, seconds: float) -> "Speed":
-        """Return the estimate after an order of `tokens` that a speculating miner has computed in `seconds`.
-
-        Its transfers cost it no time, and its next order may have twice the tokens. A slower pace counts at once:
-        all wait for a miner that audits on its GPU have delayed, while too small an order idles only that one.
-        """
-        pace = seconds / tokens
-        earlier = tuple(max(each, pace) for each in self.paces)
-        return replace(self, most=GROWTH * tokens, paces=remembered(earlier, pace), transfers=())
 
     def after_streaming(self, miner: MinerRecord, lead: Lead | None, chores: float = 0.0) -> "Speed":
         """Return the estimate with the pace and order limit that the record `miner` of a streaming round shows.

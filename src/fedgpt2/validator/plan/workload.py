@@ -166,8 +166,6 @@ class Workload:
             # Long chores also slow the order after the one that they have interrupted.
             chores = sum(self.chores) if hotkey in self.hosts else 0.0
             return speed.after_streaming(miner, self.leads.get(hotkey), chores)
-        if miner.admitted and miner.claimed_seconds:
-            return speed.after_speculation(miner.tokens, miner.claimed_seconds)
         return speed.after(miner)
 
     def _add_vanished(self, miners: Sequence[MinerRecord]) -> None:

@@ -159,7 +159,7 @@ class LeadingSites:
         combined = decided.aggregated.combined
         admitted = decided.aggregated.admitted
         targets = {each.hotkey: each.targets for each in admitted}
-        miners = decided.miner_records(speculates=False)
+        miners = decided.miner_records()
         return RoundRecord(
             round=self.now.number,
             attempt=self.now.attempt,

@@ -11,11 +11,8 @@ from torch import Tensor
 from fedgpt2.errors import ProtocolError, Reason
 from fedgpt2.network.link.blobs import Blob, Incoming
 from fedgpt2.protocol.shared_memory import Body
-from fedgpt2.protocol.tensors import PREFIX, Layout
-from fedgpt2.protocol.work_log import without_log
 from fedgpt2.system.storage.shared_memory import Segment
-from fedgpt2.training.codec import Codec, Scratch
-from fedgpt2.types import Schema
+from fedgpt2.training.codec import Scratch
 
 _HASH_THREADS = 8  # More would wait for the memory.
 _HEADER_ROOM = 1 << 20  # bytes behind the data; a longer header makes the body travel over HTTP
@@ -48,10 +45,6 @@ class SharedBody:
         """A copy of the header, with its length prefix."""
         return self.segment.bytes[self.body.data_bytes :][: self.body.header_bytes].tobytes()
 
-    def layout(self, codec: Codec, schema: Schema) -> Layout:
-        """Check that the header describes the tensors of `schema` in `codec`. Raises ProtocolError."""
-        return codec.open(without_log(self.header[PREFIX:]), schema, self.body.data_bytes)
-
     async def copy_to(self, incoming: Incoming, at_once: int = 1) -> Blob:
         """Receive the body as from a socket; the result is a private copy with the right digest.
 
@@ -71,7 +64,7 @@ class SharedScratch(Scratch):
 
     def __init__(self, say: Callable[[str], None]) -> None:
         super().__init__()
-        self.available = True
+        self._available = True
         self._say = say
         self._segment: Segment | None = None
 
@@ -100,11 +93,11 @@ class SharedScratch(Scratch):
 
     def _segment_for(self, data_bytes: int) -> Segment | None:
         size = data_bytes + _HEADER_ROOM
-        if self.available and (self._segment is None or len(self._segment.bytes) < size):
+        if self._available and (self._segment is None or len(self._segment.bytes) < size):
             self._segment = None  # free it before a larger one is allocated
             try:
                 self._segment = Segment.create(size)
             except OSError as error:
-                self.available = False
+                self._available = False
                 self._say(fallback_line(error))
         return self._segment

@@ -17,14 +17,14 @@ from collections.abc import Callable
 from fedgpt2.errors import PeerError, ProtocolError
 from fedgpt2.network.link.shared_memory.bodies import SharedBody
 from fedgpt2.protocol.messages import encode
-from fedgpt2.protocol.shared_memory import Candidate, Gradient, Note, Weights, decode_note
+from fedgpt2.protocol.shared_memory import Gradient, Note, Weights, decode_note
 from fedgpt2.system.storage.shared_memory import Segment
 from fedgpt2.types import Hotkey
 
 SUPPORTED = sys.platform == "linux"
 
 _LOGGER = logging.getLogger(__name__)
-_MESSAGE_BYTES = 1 << 17  # the draft of an order for a million tokens has about 6,000
+_MESSAGE_BYTES = 1 << 17
 _CREDENTIALS = struct.Struct("iII")  # process, user, group
 
 
@@ -70,7 +70,7 @@ class Channel:
         self.closed: asyncio.Future[None] = self._loop.create_future()
         self._socket = connection
         self._handle = handle
-        self._segments: dict[type, Segment] = {}  # the last one of each kind of message; mapping and pinning are slow
+        self._segment: Segment | None = None  # the last one that has arrived, because mapping is slow
         connection.setblocking(False)
         self._loop.add_reader(connection.fileno(), self.poll)
 
@@ -97,12 +97,12 @@ class Channel:
             self.close()
 
     def close(self) -> None:
-        """Close the connection, and let go of the other side's segments."""
+        """Close the connection, and let go of the other side's segment."""
         if not self.closed.done():
             self.closed.set_result(None)
             self._loop.remove_reader(self._socket.fileno())
             self._socket.close()
-            self._segments.clear()
+            self._segment = None
 
     def _receive(self) -> tuple[Note, SharedBody | None]:
         data, descriptors, _, _ = socket.recv_fds(self._socket, _MESSAGE_BYTES, 1)
@@ -110,14 +110,13 @@ class Channel:
             if not data:
                 raise ConnectionResetError("the other side has closed it")
             note = decode_note(data)
-            if not isinstance(note, Weights | Gradient | Candidate):
+            if not isinstance(note, Weights | Gradient):
                 return note, None
             if not descriptors:
                 raise ProtocolError("a body without a segment")
-            known = self._segments.get(type(note))
-            if known is None or not os.path.sameopenfile(known.descriptor, descriptors[0]):
-                self._segments[type(note)] = Segment.attach(descriptors[0])
-            return note, SharedBody(self._segments[type(note)], note.body)
+            if self._segment is None or not os.path.sameopenfile(self._segment.descriptor, descriptors[0]):
+                self._segment = Segment.attach(descriptors[0])
+            return note, SharedBody(self._segment, note.body)
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)

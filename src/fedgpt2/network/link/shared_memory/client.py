@@ -16,7 +16,7 @@ from fedgpt2.types import Hotkey, WorkId
 
 
 class SharedMemory:
-    """A validator's segments, and its connections to the miners that read them."""
+    """A validator's segment, and its connections to the miners that read it."""
 
     def __init__(self, signer: Signer, notice: Callable[[str], None], reply_seconds: float) -> None:
         """`notice` prints a line; `reply_seconds`: the longest wait for a miner's reply."""
@@ -29,11 +29,6 @@ class SharedMemory:
         self.signer = signer
         self.reply_seconds = reply_seconds
         self.clients: dict[Hotkey, SharedClient] = {}
-        self.arrived = asyncio.Event()  # set whenever a miner announces a gradient
-        self.may_copy = asyncio.Event()  # cleared during work that the miners wait for, which copies would slow down
-        self.may_copy.set()
-        # two segments, because one miner may still hash the candidate when another asks for the order's weights
-        self.candidate = SharedScratch(self.say_once)
         self._weights = SharedScratch(self.say_once)
         self._held: dict[str, SharedBody | None] = {}  # the content of `_weights`, by its digest
         self._writing = threading.Lock()
@@ -92,25 +87,18 @@ class SharedClient:
         if self._channel is not None:
             self._channel.close()
 
-    def send(self, note: Note, shared: SharedBody | None = None) -> bool:
-        """Send a message without waiting for a reply; return whether it left."""
-        return self._channel is not None and self._channel.send(note, shared)
-
     async def put(self, weights: Blob) -> bool:
         """Send the complete weights of the current order; return whether the miner has copied and verified them."""
         shared = await off_loop(self._memory.share, weights) if self.is_open else None
         return shared is not None and await self._request(Weights(weights.ref.digest, shared.body), shared)
 
-    def gradient(self, work_id: WorkId) -> SharedBody | None:
-        """Return the answer to an order, if the miner has announced it. It is unsigned, unchecked, and may change."""
-        return self._gradients.get(work_id)
-
     async def get(self, work_id: WorkId, incoming: Incoming) -> Blob | None:
         """Copy the answer to an order, and check the copy's digest; None if the segment does not hold that blob."""
-        if self._channel is not None:
-            self._channel.poll()  # the announcement left before the signed answer, but may not have been read
-        await self._memory.may_copy.wait()
-        if (shared := self.gradient(work_id)) is None:
+        channel = self._channel
+        if channel is None:
+            return None
+        channel.poll()  # the announcement left before the signed answer, but may not have been read
+        if (shared := self._gradients.get(work_id)) is None:
             return None
         try:
             blob = await shared.copy_to(incoming, at_once=len(self._memory.clients))
@@ -119,7 +107,7 @@ class SharedClient:
             self._gradients.clear()
             incoming.restart()
             return None
-        self.send(Copied(blob.ref.digest))
+        channel.send(Copied(blob.ref.digest))
         return blob
 
     async def _request(self, note: Note, shared: SharedBody | None = None) -> bool:
@@ -139,7 +127,6 @@ class SharedClient:
     def _handle(self, note: Note, shared: SharedBody | None) -> None:
         if isinstance(note, Gradient) and shared is not None:
             self._gradients = {note.work_id: shared}
-            self._memory.arrived.set()
         elif isinstance(note, Reply) and self._reply is not None and not self._reply.done():
             self._reply.set_result(note.accepted)
         else:
