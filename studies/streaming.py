@@ -24,7 +24,7 @@ from benchmarks.home_links.yardstick import open_task, small_base
 from fedgpt2.config import Model, Optimizer
 from fedgpt2.model.lora.adapters import factor_names
 from fedgpt2.model.network import random_weights
-from fedgpt2.training.optim.optimizers import AdamW, Muon
+from fedgpt2.training.optim.optimizers import AdamW, InPlaceRule, Muon, Part, Role, State, Step
 from fedgpt2.types import ModelShape
 
 BLOCK = 64  # values that share a scale
@@ -138,7 +138,7 @@ class Miners:
         settings = Optimizer(momentum=trial.beta, beta2=trial.beta2, weight_decay=0.0)
         self._adam = AdamW(settings)
         self._muon = Muon(settings)
-        self._states = {"": self._adam.init(self.own, "vector")}
+        self._states: dict[str, State] = {}
         spec = network.shape.spec()
         self._matrices = {name: spec.tensors[name] for name in spec.names("matrix") if trial.optimizer == "muon"}
         self._decay = torch.zeros_like(start)
@@ -150,16 +150,22 @@ class Miners:
         leaf = self.own.detach().requires_grad_()
         (gradient,) = torch.autograd.grad(self._network.loss(leaf, tokens), leaf)
         gradient /= gradient.norm(dim=1, keepdim=True).clamp(min=1.0)
-        direction, self._states[""] = self._adam.update(gradient, self._states[""], self.own, "vector", number)
+        direction = self._direction(self._adam, "", gradient, "vector", number)
         gradients = self._network.views(gradient)
         directions = self._network.views(direction)
         for name, matrix in self._matrices.items():
             outputs = 1 + matrix.output_axis
             stacked = torch.cat(gradients[name].chunk(matrix.parts, outputs))
-            state = self._states.get(name) or self._muon.init(stacked, "matrix")
-            orthogonal, self._states[name] = self._muon.update(stacked, state, stacked, "matrix", number)
+            orthogonal = self._direction(self._muon, name, stacked, "matrix", number)
             directions[name].copy_(torch.cat(orthogonal.chunk(matrix.parts), outputs))
         self.own.sub_(direction.addcmul_(self._decay, self.own), alpha=lr)
+
+    def _direction(self, rule: InPlaceRule, name: str, gradient: Tensor, role: Role, number: int) -> Tensor:
+        """Advance the state of this name, and return the direction without weight decay."""
+        self._states[name] = self._states.get(name) or rule.init(gradient, role)
+        direction = torch.empty_like(gradient)
+        rule.apply([Part(gradient, self._states[name], torch.zeros_like(gradient), direction)], role, Step(number))
+        return direction
 
 
 def quantised(blocks: Tensor, bits: int) -> Tensor:

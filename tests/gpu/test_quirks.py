@@ -10,6 +10,7 @@ from fedgpt2.config import Optimizer
 from fedgpt2.model.device.memory import usable_memory
 from fedgpt2.system.storage import pinned
 from fedgpt2.training.optim.optimizers import WhitenedMuon
+from tests.training.optim.models import direction_of
 
 CUDA = torch.device("cuda:0")
 
@@ -74,10 +75,6 @@ class OnM1(torch.Tensor):
 
 def test_a_mac_whitens_the_gradient_of_gpt2_s_embedding_as_a_cpu_does():
     gradient = torch.randn(1, 50_257, 4, generator=torch.Generator().manual_seed(0)) * torch.arange(1, 5)
-    weights = torch.zeros_like(gradient)
     rule = WhitenedMuon(Optimizer(momentum=0.8, beta2=0.99, weight_decay=0.0))
-
-    def direction(of):
-        return rule.update(of, rule.init(weights, "embedding"), weights, "embedding", 0)[0].as_subclass(torch.Tensor)
-
-    torch.testing.assert_close(direction(gradient.as_subclass(OnM1)), direction(gradient), rtol=1e-3, atol=1e-4)
+    on_mac = direction_of(rule, gradient.as_subclass(OnM1))
+    torch.testing.assert_close(on_mac, direction_of(rule, gradient), rtol=1e-3, atol=1e-4)

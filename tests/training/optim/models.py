@@ -3,6 +3,7 @@
 import torch
 
 from fedgpt2.model.flat_state import FlatState
+from fedgpt2.training.optim.optimizers import Part, Step
 from fedgpt2.types import ModelShape
 
 SPEC = ModelShape(n_layer=1, n_head=1, n_embd=8, block_size=4, vocab_size=11).spec()
@@ -26,3 +27,10 @@ def step(optimizer, gradient, lr):
 def run(optimizer, rounds, lr=0.01):
     """A step for each round, at a falling rate."""
     return [step(optimizer, normal(100 + r), lr / (r + 1)) for r in rounds]
+
+
+def direction_of(rule, gradient, state=None, before=0):
+    """The direction of a rule for an embedding of zeros; `state` advances."""
+    weights, out = torch.zeros(2, *gradient.shape)
+    rule.apply([Part(gradient, state or rule.init(weights, "embedding"), weights, out)], "embedding", Step(before))
+    return out

@@ -9,9 +9,15 @@ import torch
 from fedgpt2.config import Optimizer
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model_spec import ModelSpec, TensorSpec
-from fedgpt2.training.optim.optimizers import WhitenedMuon, _iterate, orthogonalise
+from fedgpt2.training.optim.optimizers import (
+    WhitenedMuon,
+    _iterate,
+    _root_by_eigenvectors,
+    _root_by_iteration,
+    orthogonalise,
+)
 from fedgpt2.training.optim.server_optimizer import ServerOptimizer
-from tests.training.optim.models import SPEC, normal
+from tests.training.optim.models import SPEC, direction_of, normal
 
 STEPS = 5
 
@@ -129,13 +135,30 @@ def test_whitened_muon_treats_the_token_embedding_as_its_equations_say():
     state, momentum, square = rule.init(weights, "embedding"), 0.0, 0.0
     for step in range(STEPS):
         gradient = torch.randn(1, 640, 8, generator=draw) * torch.logspace(0, -1, 8)
-        direction, state = rule.update(gradient, state, weights, "embedding", step)
+        direction = direction_of(rule, gradient, state, step)
         u, s, vh = torch.linalg.svd(gradient[0].double(), full_matrices=False)
         white = u * (s / (s**2 / (s**2).mean() + 1e-3).sqrt()) @ vh
         momentum, square = 0.8 * momentum + 0.2 * white, 0.9 * square + 0.1 * (white**2).mean(1, keepdim=True)
         wanted = momentum / (1 - 0.8 ** (step + 1)) / (square / (1 - 0.9 ** (step + 1))).sqrt()
         torch.testing.assert_close(direction[0], wanted.float(), rtol=1e-3, atol=1e-4)
-    assert rule.update(weights, rule.init(weights, "embedding"), weights, "embedding", 0)[0].equal(weights)
+    assert direction_of(rule, weights).equal(weights)
+
+
+@pytest.mark.parametrize("scale", [1e-15, 1.0, 1e15])
+@pytest.mark.parametrize(("width", "rank"), [(1, 1), (8, 8), (96, 1), (96, 96)])
+def test_a_gpu_s_iteration_finds_the_root_of_the_eigenvectors_also_under_autocast(width, rank, scale):
+    draw = torch.Generator().manual_seed(0)
+    left, right = torch.randn(2, 200, rank, generator=draw), torch.randn(2, rank, width, generator=draw)
+    gradient = (scale * left * torch.logspace(0, -4, rank)).double() @ right.double()
+    products = gradient.mT @ gradient
+    with torch.autocast("cpu"):
+        found = _root_by_iteration(products)
+    torch.testing.assert_close(found, _root_by_eigenvectors(products), rtol=1e-9, atol=1e-9)
+
+
+@pytest.mark.parametrize("diagonal", [(0.0, 0.0), (1.0, -0.001), (1.0, -0.5), (1.0, math.inf)])
+def test_the_iteration_leaves_a_gradient_as_it_is_if_it_diverges(diagonal):
+    assert _root_by_iteration(torch.tensor(diagonal).double().diag()[None])[0].equal(torch.eye(2))
 
 
 def test_whitened_muon_is_muon_for_all_other_tensors():

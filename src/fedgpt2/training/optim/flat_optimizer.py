@@ -17,7 +17,7 @@ from fedgpt2.model.device.precision import native_precision
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.layer_views import Series, in_series
 from fedgpt2.model_spec import ModelSpec, TensorRole, TensorSpec
-from fedgpt2.training.optim.optimizers import OPTIMIZERS, WIDE, AdamW, Muon, Part, Role, Stack, State, Step
+from fedgpt2.training.optim.optimizers import OPTIMIZERS, WIDE, InPlaceRule, Muon, Part, Role, Stack, State, Step
 from fedgpt2.training.optim.step_queue import StepQueue
 
 _ROLES: Mapping[TensorRole, Role] = {
@@ -171,7 +171,7 @@ class FlatOptimizer:
     @property
     def can_enqueue(self) -> bool:
         """Whether `enqueue` works: on CUDA, with the state there, and with a rule that needs nothing of the host."""
-        return self._home.type == "cuda" and all(map(self._works_in_place, self._groups))
+        return self._home.type == "cuda" and isinstance(self._rule, InPlaceRule)
 
     def enqueue(self, gradient: FlatState, lr: float, loss: Tensor) -> None:
         """Launch a step that clips `gradient` and applies it. Call `fetch` before any other method.
@@ -193,23 +193,22 @@ class FlatOptimizer:
 
     def _update_all(self, gradient: FlatState, step: Step) -> None:
         for group in self._groups:
-            self._update_in_place(group, gradient, self._state[group.name], step)
+            self._apply(group, gradient, self._state[group.name], step)
 
-    def _update_in_place(self, group: Group, gradient: FlatState, state: State, step: Step) -> None:
+    def _apply(self, group: Group, gradient: FlatState, state: State, step: Step, out: FlatState | None = None) -> None:
+        """Let an `InPlaceRule` advance `state`, and move the weights; with `out`, write the direction there instead."""
         parts = []
         for series in self._series[group.name]:
             own_state = {key: stack[series.members] for key, stack in state.items()}
-            parts.append(Part(series.view(gradient), own_state, series.view(self.weights)))
-        cast("AdamW | Muon", self._rule).update_in_place(parts, group.role, step)
-
-    def _works_in_place(self, group: Group) -> bool:
-        return isinstance(self._rule, AdamW | Muon) and self._rule.works_in_place(group.shape, group.role)
+            direction = None if out is None else series.view(out)
+            parts.append(Part(series.view(gradient), own_state, series.view(self.weights), direction))
+        cast("InPlaceRule", self._rule).apply(parts, group.role, step)
 
     def _update_group(self, group: Group, gradient: FlatState, lr: float) -> None:
         stored = self._state[group.name]
         state = _on(self.weights.device, stored)
-        if self._works_in_place(group):
-            self._update_in_place(group, gradient, state, Step(self.rule_steps, lr))
+        if isinstance(self._rule, InPlaceRule):
+            self._apply(group, gradient, state, Step(self.rule_steps, lr))
         else:
             weights = group.read(self.weights)
             direction, state = self._rule.update(group.read(gradient), state, weights, group.role, self.rule_steps)
@@ -227,12 +226,18 @@ class FlatOptimizer:
             self._prepare_group(group, gradient)
 
     def _prepare_group(self, group: Group, gradient: FlatState) -> None:
-        weights = group.read(self.weights)
-        state = _on(weights.device, self._state[group.name])
-        direction, kept = self._rule.update(group.read(gradient), state, weights, group.role, self.rule_steps)
-        group.write(direction, self._direction)
-        for key, tensor in self._next[group.name].items():
-            _copy_without_subnormals(kept[key].to(tensor.device), tensor)
+        stored, following = self._state[group.name], self._next[group.name]
+        state = _on(self.weights.device, stored)
+        if isinstance(self._rule, InPlaceRule):
+            # a state from another device is a copy already
+            state = {key: following[key].copy_(each) if each is stored[key] else each for key, each in state.items()}
+            self._apply(group, gradient, state, Step(self.rule_steps), self._direction)
+        else:
+            weights = group.read(self.weights)
+            direction, state = self._rule.update(group.read(gradient), state, weights, group.role, self.rule_steps)
+            group.write(direction, self._direction)
+        for key, tensor in following.items():
+            _copy_without_subnormals(state[key].to(tensor.device), tensor)
 
     def _choose_precision(self) -> None:
         if isinstance(self._rule, Muon):

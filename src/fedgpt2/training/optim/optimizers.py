@@ -1,16 +1,17 @@
-"""Optimizers by name, and their interface. As in optax, `init` and `update` are pure; the caller keeps the state.
+"""Optimizers by name, and their two interfaces. The caller keeps the state.
 
-To add one, write a class with the interface `UpdateRule`, here or in a file of its own, and a `register` line at the
-end. Users can name their own as `package.module:object`.
+To add one, write a class with the interface `UpdateRule`, whose methods are pure as in optax, and a `register` line at
+the end. Users can name their own as `package.module:object`. An `InPlaceRule` needs less memory, and no wait for a GPU.
 """
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, reduce
 from typing import Literal, NamedTuple, Protocol, runtime_checkable
 
 import torch
-from jaxtyping import Float, Float32
+from jaxtyping import Float, Float32, Float64
 from torch import Tensor
 from torch.optim.adamw import adamw
 
@@ -48,109 +49,89 @@ class UpdateRule(Protocol):
 
 
 class Part(NamedTuple):
-    """Some tensors of a group, as views that an update in place reads and changes."""
+    """Some tensors of a group, as views."""
 
     gradient: Stack
     state: State
     weights: Stack
+    direction: Stack | None = None  # if given, it gets the direction of the step, and the weights stay
 
 
 class Step(NamedTuple):
-    """The numbers of an update in place. As tensors on the device, they let a CUDA graph replay it."""
+    """The numbers of a step. As tensors on the device, they let a CUDA graph replay it."""
 
     before: int | Tensor  # steps that were taken
-    lr: float | Tensor
-    is_skipped: Tensor | None = None  # fp32; if it is 1, nothing changes, even if the gradient is not finite
+    lr: float | Tensor = 0.0  # unused by parts that have a `direction`
+    is_skipped: Tensor | None = None  # fp32; if it is 1, weights and state stay, even if the gradient is not finite
+
+    def unless_skipped(self, factor: float | Tensor) -> float | Tensor:
+        """Return `factor`, or 0 in a skipped step."""
+        return factor if self.is_skipped is None else factor * (1 - self.is_skipped)
 
 
-class AdamW:
-    """Adam with decoupled weight decay; biases and gains (layer-norm weights) do not decay.
+class InPlaceRule(ABC):
+    """A rule that changes its arguments, and asks nothing of the host. Biases and gains do not decay."""
+
+    def __init__(self, settings: Optimizer) -> None:
+        self._settings = settings
+
+    @abstractmethod
+    def init(self, weights: Stack, role: Role) -> State:
+        """Return the state before the first step; each of its tensors has a row for each of the group's."""
+
+    @abstractmethod
+    def apply(self, parts: Sequence[Part], role: Role, step: Step) -> None:
+        """Advance the state of a group, and move its weights or write its direction. A skip may clear the gradient."""
+
+    def _decay(self, role: Role) -> float:
+        return 0.0 if role == "vector" else self._settings.weight_decay
+
+
+class AdamW(InPlaceRule):
+    """Adam with decoupled weight decay, by torch's fused kernel, which passes over the memory once.
 
     Loshchilov, Hutter, "Decoupled Weight Decay Regularization", 2019, https://arxiv.org/abs/1711.05101, algorithm 2.
     """
 
-    def __init__(self, settings: Optimizer) -> None:
-        """Use betas, epsilon and weight decay of `settings`."""
-        self._settings = settings
-
-    def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
+    def init(self, weights: Stack, role: Role) -> State:
         """Return both moments, set to zero."""
         return {"momentum": _zeros(weights), "square": _zeros(weights)}
 
-    def update(
-        self, gradient: Stack, state: State, weights: Stack, role: Role, steps: int
-    ) -> tuple[Stack, dict[str, Stack]]:
-        """Return the direction and the new state; see `UpdateRule`."""
-        direction, momentum, square = torch.zeros_like(weights), state["momentum"].clone(), state["square"].clone()
-        # a step from zero weights, with a learning rate of -1, is the direction
-        self._fused([direction], [gradient], [momentum], [square], Step(steps, -1.0), weight_decay=0.0)
-        return decayed(direction, weights, role, self._settings), {"momentum": momentum, "square": square}
-
-    def works_in_place(self, shape: Sequence[int], role: Role) -> bool:
-        """Whether `update_in_place` takes a group whose tensors have this shape."""
-        return True
-
-    def update_in_place(self, parts: Sequence[Part], role: Role, step: Step) -> None:
-        """Change the weights and the state of a group in one pass over the memory."""
-        dense = [_dense(part.weights) for part in parts]
-        self._fused(
-            [each for stack in dense for each in stack],
+    def apply(self, parts: Sequence[Part], role: Role, step: Step) -> None:
+        """See `InPlaceRule`."""
+        decay = self._decay(role)
+        # The direction is a step from zeros at a rate of -1, to which the decay of the real weights is added.
+        directions = [part.direction.zero_() for part in parts if part.direction is not None]
+        targets = directions or [part.weights for part in parts]
+        dense = [_dense(target) for target in targets]
+        moved = [each for stack in dense for each in stack]
+        adamw(
+            moved,
             [each for part in parts for each in _dense(part.gradient)],
             [each for part in parts for each in part.state["momentum"]],
             [each for part in parts for each in part.state["square"]],
-            step,
-            weight_decay=0.0 if role == "vector" else self._settings.weight_decay,
-        )
-        for part, updated in zip(parts, dense, strict=True):
-            if updated is not part.weights:
-                part.weights.copy_(updated)
-
-    def update_by_direction(self, parts: Sequence[Part], role: Role, step: Step) -> None:
-        """Like `update_in_place`, for numbers on the host. It rounds as a prepared step does, in a few more passes."""
-        for gradient, state, weights in parts:
-            direction = _zeros(weights)
-            moments = [*state["momentum"]], [*state["square"]]
-            self._fused([*direction], [*gradient], *moments, Step(step.before, -1.0), weight_decay=0.0)
-            weights.add_(decayed(direction, weights, role, self._settings), alpha=-float(step.lr))
-
-    def _fused(
-        self,
-        weights: list[Tensor],
-        gradients: Sequence[Tensor],
-        momenta: list[Tensor],
-        squares: list[Tensor],
-        step: Step,
-        *,
-        weight_decay: float,
-    ) -> None:
-        """Run torch's fused kernel, which changes the weights and both moments."""
-        adamw(
-            weights,
-            [each.contiguous() for each in gradients],
-            momenta,
-            squares,
             [],
-            [*weights[0].new_empty(len(weights)).fill_(step.before)],  # the kernel adds 1
+            [*moved[0].new_empty(len(moved)).fill_(step.before)],  # the kernel adds 1
             fused=True,
             found_inf=step.is_skipped,
             amsgrad=False,
             beta1=self._settings.momentum,
             beta2=self._settings.beta2,
-            lr=step.lr,
-            weight_decay=weight_decay,
+            lr=-1.0 if directions else step.lr,
+            weight_decay=0.0 if directions else decay,
             eps=self._settings.eps,
             maximize=False,
         )
+        for part, target, updated in zip(parts, targets, dense, strict=True):
+            if directions and decay:
+                torch.add(updated, part.weights, alpha=decay, out=target)
+            elif updated is not target:
+                target.copy_(updated)
 
 
 def _dense(stack: Stack) -> Stack:
     """Return `stack`, or a copy if its tensors have gaps, as matrices do that lie side by side."""
     return stack if stack[0].is_contiguous() else stack.contiguous()
-
-
-def decayed(direction: Stack, weights: Stack, role: Role, settings: Optimizer) -> Stack:
-    """Add the weight decay to a direction, in place; biases and gains do not decay."""
-    return direction if role == "vector" else direction.add_(weights, alpha=settings.weight_decay)
 
 
 class SGD:
@@ -186,7 +167,7 @@ ORTHOGONALISED = 1 << 25  # values at a time on a GPU, or one matrix; the iterat
 _RMS = 0.2  # root mean square of a step's entries at learning rate 1, as with AdamW, so that one rate suits all tensors
 
 
-class Muon:
+class Muon(InPlaceRule):
     """Orthogonalised momentum for matrices; AdamW for embeddings, biases and gains.
 
     Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024,
@@ -196,54 +177,40 @@ class Muon:
 
     def __init__(self, settings: Optimizer) -> None:
         """Use momentum and weight decay of `settings` for matrices, and AdamW's settings for other tensors."""
-        self._settings = settings
+        super().__init__(settings)
         self._adamw = AdamW(settings)
         self.precision: str | None = None  # see `orthogonalise`
         self.device: torch.device | None = None  # that orthogonalises, if not that of the weights
 
-    def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
+    def init(self, weights: Stack, role: Role) -> State:
         """Return the momentum of matrices, set to zero; for other tensors, the initial state of AdamW."""
         return {"momentum": _zeros(weights)} if role == "matrix" else self._adamw.init(weights, role)
 
-    def update(
-        self, gradient: Stack, state: State, weights: Stack, role: Role, steps: int
-    ) -> tuple[Stack, dict[str, Stack]]:
-        """Return the direction and the new state; see `UpdateRule`."""
+    def apply(self, parts: Sequence[Part], role: Role, step: Step) -> None:
+        """See `InPlaceRule`."""
         if role != "matrix":
-            return self._adamw.update(gradient, state, weights, role, steps)
-        momentum = state["momentum"].lerp(gradient, 1.0 - self._settings.momentum)
-        sized = self._sized(gradient.lerp(momentum, self._settings.momentum))
-        return decayed(sized, weights, role, self._settings), {"momentum": momentum}
-
-    def works_in_place(self, shape: Sequence[int], role: Role) -> bool:
-        """See `AdamW`."""
-        return True
-
-    def update_in_place(self, parts: Sequence[Part], role: Role, step: Step) -> None:
-        """Change the weights and the state of a group without copying either. A skipped step clears the gradient."""
-        if role != "matrix":
-            update = self._adamw.update_in_place if isinstance(step.lr, Tensor) else self._adamw.update_by_direction
-            update(parts, role, step)
+            self._adamw.apply(parts, role, step)
             return
-        share: float | Tensor = 1.0 - self._settings.momentum
-        lr = step.lr
-        if step.is_skipped is not None:
-            share, lr = share * (1 - step.is_skipped), lr * (1 - step.is_skipped)
-            is_skipped = step.is_skipped.bool()
-            for part in parts:
-                part.gradient.masked_fill_(is_skipped, 0.0)
-
+        beta = self._settings.momentum
+        share = step.unless_skipped(1.0 - beta)
         sizes = [len(part.weights) for part in parts]
         ahead = parts[0].weights.new_empty(sum(sizes), *parts[0].weights.shape[1:])
-        for part, out in zip(parts, torch.split(ahead, sizes), strict=True):
-            momentum = part.state["momentum"].lerp_(part.gradient, share)
-            torch.lerp(part.gradient, momentum, self._settings.momentum, out=out)
+        for part, own in zip(parts, torch.split(ahead, sizes), strict=True):
+            gradient = _finite_gradient(part, step)
+            torch.lerp(gradient, part.state["momentum"].lerp_(gradient, share), beta, out=own)
         for part, sized in zip(parts, torch.split(self._sized(ahead), sizes), strict=True):
-            direction = decayed(sized, part.weights, role, self._settings)
-            if isinstance(lr, Tensor):
-                part.weights.addcmul_(direction, lr, value=-1.0)
-            else:
-                part.weights.add_(direction, alpha=-lr)
+            self._move(part, sized, role, step)
+
+    def _move(self, part: Part, undecayed: Stack, role: Role, step: Step) -> None:
+        """Add the weight decay to a direction, which may be overwritten, and finish the step of `part`."""
+        out = undecayed if part.direction is None else part.direction
+        direction = torch.add(undecayed, part.weights, alpha=self._decay(role), out=out)
+        if part.direction is not None:
+            return
+        if isinstance(lr := step.unless_skipped(step.lr), Tensor):
+            part.weights.addcmul_(direction, lr, value=-1.0)
+        else:
+            part.weights.add_(direction, alpha=-lr)
 
     def _sized(self, momenta: Stack) -> Stack:
         """Return the orthogonalised `momenta`, with entries whose root mean square is 0.2; it may overwrite them."""
@@ -256,9 +223,15 @@ class Muon:
         return momenta
 
 
+def _finite_gradient(part: Part, step: Step) -> Stack:
+    """Return the gradient, after clearing that of a skipped step: a factor of 0 would not remove a NaN."""
+    return part.gradient if step.is_skipped is None else part.gradient.masked_fill_(step.is_skipped.bool(), 0.0)
+
+
 _TALL = 16  # an embedding with so many times more rows than columns is that of the tokens
 _MPS_TERMS = 16_384
 _DAMPING = 1e-3  # times the mean eigenvalue; no direction is amplified more than 30 times
+_ROOT_ERROR = 1e-13  # relative; so small that both ways to the root round alike to fp32
 
 
 class WhitenedMuon(Muon):
@@ -270,28 +243,27 @@ class WhitenedMuon(Muon):
     2024, https://arxiv.org/abs/2406.16793. Large batches gain most.
     """
 
-    def init(self, weights: Stack, role: Role) -> dict[str, Stack]:
+    def init(self, weights: Stack, role: Role) -> State:
         """Return the state of Muon; for the token embedding, the second moment has one value per row."""
         if not _of_tokens(weights.shape[1:], role):
             return super().init(weights, role)
         return {"momentum": _zeros(weights), "square": _zeros(weights[..., :1])}
 
-    def update(
-        self, gradient: Stack, state: State, weights: Stack, role: Role, steps: int
-    ) -> tuple[Stack, dict[str, Stack]]:
-        """Return the direction and the new state; see `UpdateRule`."""
-        if not _of_tokens(weights.shape[1:], role):
-            return super().update(gradient, state, weights, role, steps)
-        beta1, beta2, white = self._settings.momentum, self._settings.beta2, _whitened(gradient)
-        momentum = state["momentum"].lerp(white, 1.0 - beta1)
-        square = state["square"].lerp(white.square_().mean(-1, keepdim=True), 1.0 - beta2)
-        size = ((square / (1.0 - beta2 ** (steps + 1))).sqrt_() + self._settings.eps) * (1.0 - beta1 ** (steps + 1))
-        direction = torch.div(momentum, size, out=white)
-        return decayed(direction, weights, role, self._settings), {"momentum": momentum, "square": square}
-
-    def works_in_place(self, shape: Sequence[int], role: Role) -> bool:
-        """See `AdamW`; the host computes the whitening."""
-        return not _of_tokens(shape, role)
+    def apply(self, parts: Sequence[Part], role: Role, step: Step) -> None:
+        """See `InPlaceRule`."""
+        if not _of_tokens(parts[0].weights.shape[1:], role):
+            super().apply(parts, role, step)
+            return
+        beta1, beta2, steps = self._settings.momentum, self._settings.beta2, step.before + 1
+        for part in parts:
+            white = _whitened(_finite_gradient(part, step))
+            momentum = part.state["momentum"].lerp_(white, step.unless_skipped(1.0 - beta1))
+            square = part.state["square"].lerp_(
+                white.square_().mean(-1, keepdim=True), step.unless_skipped(1.0 - beta2)
+            )
+            size = ((square / (1.0 - beta2**steps)).sqrt_() + self._settings.eps) * (1.0 - beta1**steps)
+            size.clamp_(min=torch.finfo(size.dtype).tiny)  # without an epsilon, a skipped first step would give 0 / 0
+            self._move(part, torch.div(momentum, size, out=white), role, step)
 
 
 def _of_tokens(shape: Sequence[int], role: Role) -> bool:
@@ -302,12 +274,44 @@ def _whitened(gradient: Float32[Tensor, "k m n"]) -> Float32[Tensor, "k m n"]:
     """Return G (C + damping I)^(-1/2), where C is G^T G divided by its mean eigenvalue; of about the norm of G."""
     # On M1 and M2, torch sums over 32,767 terms or more wrongly (https://github.com/pytorch/pytorch/issues/195163).
     blocks = torch.split(gradient, _MPS_TERMS, 1) if gradient.device.type == "mps" else [gradient]
-    products = reduce(torch.add, (block.mT @ block for block in blocks))
-    values, vectors = torch.linalg.eigh(products.nan_to_num().cpu().double())  # mps has no eigh
-    relative = values.clamp(min=0.0) / values.mean(-1, keepdim=True).clamp(min=torch.finfo(torch.float64).tiny)
-    root = (vectors * (relative + _DAMPING).rsqrt()[:, None]) @ vectors.mT
+    products = reduce(torch.add, (block.mT @ block for block in blocks)).nan_to_num()
+    root = _root_by_iteration(products.double()) if gradient.is_cuda else _root_by_eigenvectors(products.cpu().double())
     white: Tensor = gradient @ root.float().to(gradient.device)
     return white
+
+
+def _root_by_eigenvectors(products: Float64[Tensor, "k n n"]) -> Float64[Tensor, "k n n"]:
+    """Return the root in `_whitened`, given G^T G. A CPU takes a third of the iteration's time, and mps has no fp64."""
+    values, vectors = torch.linalg.eigh(products)
+    relative = values.clamp(min=0.0) / values.mean(-1, keepdim=True).clamp(min=torch.finfo(torch.float64).tiny)
+    root: Tensor = (vectors * (relative + _DAMPING).rsqrt()[:, None]) @ vectors.mT
+    return root
+
+
+def _root_by_iteration(products: Float64[Tensor, "k n n"]) -> Float64[Tensor, "k n n"]:
+    """Return the same by matrix products alone. On CUDA, `eigh` would make the host wait, and no graph could hold it.
+
+    This is the coupled Newton-Schulz iteration Y <- Y T, Z <- T Z with T = (3 I - Z Y) / 2, in which Z Y tends to I.
+    Each iteration is scaled so that both ends of the range of its eigenvalues meet. These are known in advance: those
+    of C lie between 0 and n. So n alone decides the number of iterations, which is 12 for n = 512.
+
+    It needs fp64, which neither TF32 nor autocast affects: their rounding exceeds the damping, and the iteration
+    diverges at a negative eigenvalue. If `products` has one, as after an overflow, the result is I.
+    """
+    width = products.shape[-1]
+    identity = torch.eye(width, dtype=products.dtype, device=products.device).expand_as(products)
+    mean = products.diagonal(dim1=1, dim2=2).mean(-1)[:, None, None]
+    largest = width + _DAMPING
+    y, z = (products / mean + _DAMPING * identity) / largest, identity
+    least = math.sqrt(_DAMPING / 2 / largest)  # root of an eigenvalue of Z Y; half the damping is left to rounding
+    while least < 1.0 - _ROOT_ERROR:
+        scale = math.sqrt(3.0 / (1.0 + least + least**2))
+        factor = torch.baddbmm(identity, z, y, beta=1.5 * scale, alpha=-0.5 * scale**3)
+        y, z = y @ factor, factor @ z
+        least *= 1.5 * scale - 0.5 * scale**3 * least**2
+    root = z / math.sqrt(largest)
+    has_converged = root.abs().amax((1, 2), keepdim=True) <= math.sqrt(2 / _DAMPING)
+    return torch.where(has_converged, root, identity)
 
 
 def _zeros(weights: Stack) -> Stack:
@@ -356,7 +360,7 @@ def _iterate_gram(x: Float32[Tensor, "k m n"]) -> Float32[Tensor, "k m n"]:
     return x
 
 
-Factory = Callable[[Optimizer], UpdateRule]
+Factory = Callable[[Optimizer], UpdateRule | InPlaceRule]
 
 
 class _Imported:
