@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.batch import Batch
-from fedgpt2.model.packing import Census, Layout
+from fedgpt2.model.packing import SPARE_ROWS, Census, Layout
 from tests.support.packed_conversations import conversations, packed
 
 SEQ_LEN = 100
@@ -58,3 +58,13 @@ def test_a_common_beginning_stands_once():
     batch.tokens[:, :85] = batch.tokens[0, :85]
     (pack,) = layout_for(batch, batch.n_tokens).packs(batch)
     assert pack.shape.tokens < batch.n_tokens / 5
+
+
+def test_spare_keys_are_spread_evenly_over_the_places_after_the_tokens():
+    batch = packed([[(90, 5)]] * 40, SEQ_LEN)
+    batch.tokens[:, :85] = batch.tokens[0, :85]
+    (pack,) = layout_for(batch, batch.n_tokens).packs(batch)
+    *_, keys, key_tokens = np.split(pack.inputs, list(accumulate(pack.shape.parts[:-1])))
+    counts = np.bincount(key_tokens[keys[-1] :] - pack.shape.tokens)
+    assert len(counts) == SPARE_ROWS
+    assert counts.max() - counts.min() <= 1

@@ -192,6 +192,11 @@ class Network(nn.Module, ABC):
         return None
 
     @property
+    def head_size(self) -> int:
+        """The width of each head of attention, in a network that `takes_offsets`."""
+        return self.shape.spec().attention_width // (self.shape.n_layer * self.shape.n_head)
+
+    @property
     def device(self) -> torch.device:
         """The device of the weights."""
         return self.weights.device

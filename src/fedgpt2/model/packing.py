@@ -26,6 +26,7 @@ _SPARE_TOKENS = 768  # of padding, which cost about as much as another pass
 _WORTH = 0.7  # common beginnings are shared if at most this part of the tokens is left; their keys must be copied
 _MARGIN = 1.5  # room for documents and keys beyond the usual number; attention starts idle threads for empty ones
 _SPARE_DOCUMENTS = 8
+SPARE_ROWS = 1024  # keys of no document point to so many places after the tokens; a GPU adds to one place in turn
 
 
 class Document(NamedTuple):
@@ -201,5 +202,5 @@ def _pack(shape: PassShape, documents: Sequence[Document], common: Sequence[int]
         key_tokens[keys : keys + length] = path
         filled = query_ends[number + 1 :] = own.stop
         keys = key_ends[number + 1 :] = keys + length
-    key_tokens[keys:] = shape.tokens
+    key_tokens[keys:] = shape.tokens + np.arange(shape.keys - keys) % SPARE_ROWS
     return Pack(shape, inputs, np.concatenate(places), np.concatenate([each.targets for each in documents]))

@@ -15,7 +15,10 @@ import torch
 from jaxtyping import Float, Int
 from torch import Tensor
 
+from fedgpt2.model.packing import SPARE_ROWS
+
 _aten = torch.ops.aten
+_HEAD_STEP, _WIDEST_HEAD = 8, 256  # FlashAttention's limits
 
 
 class Offsets(NamedTuple):
@@ -27,7 +30,7 @@ class Offsets(NamedTuple):
 
     queries: Int[Tensor, " bounds"]  # int32, d + 1 values: where each document begins, and where the last one ends
     keys: Int[Tensor, " bounds"]  # the same within `key_tokens`
-    key_tokens: Int[Tensor, " s"]  # the token of each key, or n for none; unused unless s > n
+    key_tokens: Int[Tensor, " s"]  # the token of each key, or one of `SPARE_ROWS` from n on; unused unless s > n
     longest: Int[Tensor, ""]  # no document has more keys; a tensor on the host, since a number would be compiled in
 
 
@@ -46,6 +49,13 @@ def attend_by_offsets(
     q, k, v = (each.squeeze(0).transpose(0, 1).to(value.dtype) for each in (query, key, value))
     attended: Tensor = _attention(q, k, v, *offsets, scale, window or 0)[0]
     return attended[None]
+
+
+def why_no_flash_attention(head_size: int) -> str:
+    """Return why `attend_by_offsets` cannot compute heads of this width on CUDA; empty if it can."""
+    if head_size % _HEAD_STEP == 0 and 0 < head_size <= _WIDEST_HEAD:
+        return ""
+    return f"FlashAttention needs a head size that is a multiple of {_HEAD_STEP} up to {_WIDEST_HEAD}, not {head_size}"
 
 
 @torch.library.custom_op("fedgpt2::attention", mutates_args=())
@@ -122,7 +132,7 @@ def _summed(d_keys: Float[Tensor, "keys g e"], key_tokens: Int[Tensor, " s"], to
     """Return the gradient of what `_gathered` has read. That of a key without a token is undefined, and is dropped."""
     if len(key_tokens) <= tokens:
         return d_keys.contiguous()
-    total = d_keys.new_zeros(tokens + 1, *d_keys.shape[1:], dtype=torch.float32)
+    total = d_keys.new_zeros(tokens + SPARE_ROWS, *d_keys.shape[1:], dtype=torch.float32)
     return total.index_add_(0, key_tokens, d_keys.float())[:tokens].to(d_keys.dtype)
 
 

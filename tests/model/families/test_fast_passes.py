@@ -84,6 +84,14 @@ def test_offsets_give_the_gradient_of_transformers(name, lora, tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("lora", [False, True])
+@pytest.mark.parametrize("name", SUITED)
+def test_a_network_tells_the_size_of_its_heads(name, lora, tmp_path):
+    ours, theirs = networks(tmp_path, name, lora=lora)
+    assert {module.head_dim for module in theirs.modules() if hasattr(module, "head_dim")} == {ours.head_size}
+
+
+@pytest.mark.slow
 # torch's compiler causes these, and hides them from users
 @pytest.mark.filterwarnings("ignore:The .grad attribute", "ignore:.*should not be instantiated")
 @pytest.mark.parametrize("lora", [False, True])
