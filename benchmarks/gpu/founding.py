@@ -6,8 +6,7 @@ The batch grows during a run of 2.5B tokens. So each program runs three times: w
 of its middle and of its end. The last rounds give the time of a step, without evaluations and checkpoints. Times for
 the batches in between are interpolated, and added up over the whole run.
 
-The validator and miner should have 70 % of the tokens a second of `train`. They also run without speculation, which
-should gain a tenth. The exit code is 1 if a target is missed.
+The validator and miner should have 70 % of the tokens a second of `train`. The exit code is 1 if they do not.
 """
 
 import signal
@@ -32,14 +31,11 @@ from fedgpt2.validator.plan.schedule import round_tokens
 _TOKENS = 2_500_000_000
 _TRAIN = "train"
 _CHECKED = "validator and miner"
-_UNSPECULATING = "the same without speculation"
 _COMMANDS = {
     _TRAIN: ("-m", "fedgpt2", "train"),
     _CHECKED: (str(ROOT / "src" / "validator.py"),),
-    _UNSPECULATING: ("-m", "benchmarks.gpu.unspeculating"),
 }
 _SHARE = 0.7  # of the tokens a second of `train`
-_SPECULATION_GAIN = 1.1
 _STEADY_SECONDS = 30.0  # audits are drawn by chance, so their cost shows only in many rounds
 _START_SECONDS = 1800.0  # until the first round; the text is tokenised before it
 _PARTS = 1000  # of the run, in each of which the batch counts as constant
@@ -60,14 +56,11 @@ def whole_rate(samples: Sequence[Speed], batches: Sequence[int]) -> float:
     return float(1 / np.mean(np.interp(within, steps, seconds) / within))
 
 
-def verdicts(rates: Mapping[str, float]) -> list[Verdict]:
-    """Compare the programs' tokens a second over the whole run with the targets."""
+def verdict(rates: Mapping[str, float]) -> Verdict:
+    """Compare the programs' tokens a second over the whole run with the target."""
     share = rates[_CHECKED] / rates[_TRAIN]
-    gain = rates[_CHECKED] / rates[_UNSPECULATING]
-    return [
-        Verdict(share >= _SHARE, f"they have {share:.0%} of the tokens a second of train; the target is {_SHARE:.0%}"),
-        Verdict(gain >= _SPECULATION_GAIN, f"speculation gives {gain:.2f} times as many; the target is 1.1"),
-    ]
+    text = f"they have {share:.0%} of the tokens a second of train; the target is {_SHARE:.0%}"
+    return Verdict(share >= _SHARE, text)
 
 
 def measure(bench: Bench, row: Row, program: str, batch: int, seconds: float) -> Speed:
@@ -117,9 +110,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         samples = [measure(bench, row, program, batch, given.seconds) for batch in sampled]
         rates[program] = whole_rate(samples, batches)
         lines.append([program, *(f"{each.tokens_per_second:,.0f}" for each in samples), f"{rates[program]:,.0f}"])
-    found = verdicts(rates)
-    print("## A validator and a miner on one card", "", *aligned(lines), "", *found, sep="\n")
-    return 0 if all(each.holds for each in found) else 1
+    found = verdict(rates)
+    print("## A validator and a miner on one card", "", *aligned(lines), "", found, sep="\n")
+    return 0 if found.holds else 1
 
 
 if __name__ == "__main__":

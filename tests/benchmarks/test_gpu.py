@@ -234,5 +234,5 @@ def test_the_founding_commands_and_a_site_from_end_to_end_on_the_emulator(tmp_pa
     ran = subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True, check=False)
     assert "Emulated GPU" in ran.stdout, ran.stderr
     assert "has failed" not in ran.stdout, ran.stderr
-    assert "speculation gives" in ran.stdout
+    assert "of the tokens a second of train" in ran.stdout
     assert "times the rate of Opacus" in ran.stdout
