@@ -9,7 +9,7 @@ from pathlib import Path
 from benchmarks import ROOT
 from benchmarks.gpu.inputs import FEW, USUAL, Inputs
 from benchmarks.gpu.programs import Card
-from benchmarks.gpu.results import OURS, Result, Results
+from benchmarks.gpu.results import COLD, WARM, Result, Results, Speed
 from benchmarks.gpu.rows import Row
 from benchmarks.gpu.table import page, summary
 
@@ -54,13 +54,27 @@ class Bench:
         """Show progress, apart from the table."""
         print(f"{time.monotonic() - self.began:4.0f} s  {news}", file=sys.stderr, flush=True)
 
-    def result(self, row: Row, program: str = OURS) -> Result:
+    def result(self, row: Row, program: str) -> Result:
         """Return what is known of a program; it is empty if that has not run."""
         return self.results.rows.get(row.name, {}).get(program, Result())
+
+    def steady_step(self, row: Row) -> int:
+        """Return the tokens in our last steps, or the row's usual number if we have not run."""
+        speeds = self.result(row, WARM).speeds or self.result(row, COLD).speeds
+        return speeds[0].step if speeds else row.step
 
     def keep(self, row: Row, program: str, result: Result) -> None:
         """Store a result and the table at once, so that a time limit loses nothing."""
         self.results.rows.setdefault(row.name, {})[program] = result
+        self._write()
+        self.say(f"{row.name}, {program}: {summary(result)}")
+
+    def keep_products(self, row: Row, speed: Speed) -> None:
+        """Store the rate of a step's bare products."""
+        self.results.products[row.name] = speed
+        self._write()
+        self.say(f"{row.name}, bare products: {summary(Result(speeds=[speed]))}")
+
+    def _write(self) -> None:
         self.results.write(self.out)
         (self.out / "table.md").write_text(page(self.results))
-        self.say(f"{row.name}, {program}: {summary(result)}")

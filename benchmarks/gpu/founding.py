@@ -19,6 +19,7 @@ import numpy as np
 from benchmarks import ROOT
 from benchmarks.gpu import ours
 from benchmarks.gpu.bench import Bench, bench_parser
+from benchmarks.gpu.records import Record, Records, steps_in, training_seconds
 from benchmarks.gpu.results import Speed
 from benchmarks.gpu.rows import ROWS, Row, tiny
 from benchmarks.gpu.table import aligned
@@ -36,6 +37,7 @@ _COMMANDS = {
     _CHECKED: (str(ROOT / "src" / "validator.py"),),
 }
 _SHARE = 0.7  # of the tokens a second of `train`
+_STEADY_SHARE = 0.15  # of the time of all rounds: the last ones, which give the rate
 _STEADY_SECONDS = 30.0  # audits are drawn by chance, so their cost shows only in many rounds
 _START_SECONDS = 1800.0  # until the first round; the text is tokenised before it
 _PARTS = 1000  # of the run, in each of which the batch counts as constant
@@ -78,7 +80,7 @@ def measure(bench: Bench, row: Row, program: str, batch: int, seconds: float) ->
             words = [str(ROOT / "src" / "miner.py"), *ours.words_of(shared | {"axon.port": flags["axons"]})]
             miners.append(running.enter_context(ours.start(bench, f"{name}.miner", words)))
         host = running.enter_context(ours.start(bench, name, [*_COMMANDS[program], *ours.words_of(flags)]))
-        records = ours.Records(host, bench.out / f"{name}.rounds.jsonl")
+        records = Records(host, bench.out / f"{name}.rounds.jsonl")
 
         def is_over() -> bool:
             records.look()
@@ -89,7 +91,22 @@ def measure(bench: Bench, row: Row, program: str, batch: int, seconds: float) ->
         for each in (*miners, host):
             if each.has_ended or (each is host and not is_over()):
                 raise SystemExit(f"{program} has stopped too soon: {each.error()}")
-    return ours.steady_speed(records.rounds, enough=_STEADY_SECONDS)
+    return _mean_speed(records.rounds)
+
+
+def _mean_speed(rounds: Sequence[Record]) -> Speed:
+    """Return the mean rate of the last rounds. A steady rate would take a rare audit for a stall, and leave it out."""
+    wanted = min(_STEADY_SECONDS, _STEADY_SHARE * sum(map(training_seconds, rounds)))
+    seconds = 0.0
+    tokens = 0
+    steps = 0
+    for record in reversed(rounds):
+        seconds += training_seconds(record)
+        tokens += record["tokens"]
+        steps += steps_in(record)
+        if seconds >= wanted:
+            break
+    return Speed(tokens_per_second=tokens / seconds, step=round(tokens / steps))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -12,8 +12,9 @@ from itertools import chain, islice
 from pathlib import Path
 
 import numpy as np
+from tokenizers import Tokenizer
 
-from benchmarks.gpu.models import train_tokeniser, write_model, write_tokeniser
+from benchmarks.gpu.models import chat_text, train_tokeniser, write_model, write_tokeniser
 from benchmarks.gpu.rows import Row, Shape
 from benchmarks.gpu.sources import conversations_of, source_files, texts_of
 from fedgpt2.model.tokenizer import gpt2
@@ -39,6 +40,7 @@ FEW = Amounts(512, 50_000, 120, 500, 12, 100_000, 200, 24, 30)
 
 _CHARACTERS_PER_TOKEN = 2.4  # of Python in GPT-2's tokens, with a margin
 _FILES_IN_A_TASK = 25
+_COUNTED_CONVERSATIONS = 1000  # which give the share of targets
 _SITE_ROWS = 1000
 _ANSWERS = 24
 _ANY_LENGTH = 1 << 30
@@ -58,6 +60,16 @@ class Inputs:
     def data(self, row: Row) -> Path:
         """Return the folder of a row's data. For pretraining it also has GPT-2's tokens, as train.bin and test.bin."""
         return self._folder / (f"corpus-{row.tokens}" if row.data == "corpus" else row.data)
+
+    def target_share(self, row: Row) -> float:
+        """Return the share of a row's tokens that are learnt; of a conversation, these are the answer's."""
+        if row.data != "conversations" or not row.shape:
+            return 1.0
+        tokeniser = Tokenizer.from_file(str(self.model(row.shape) / "tokenizer.json"))
+        with (self.data(row) / "train.jsonl").open() as lines:
+            chats = [json.loads(line)["messages"] for line in islice(lines, _COUNTED_CONVERSATIONS)]
+        prompts = sum(len(tokeniser.encode(chat_text(each[:-1], asks=True))) for each in chats)
+        return 1 - prompts / sum(len(tokeniser.encode(chat_text(each))) for each in chats)
 
     def make(self, rows: Sequence[Row]) -> None:
         """Make what these rows need and the folder lacks. Models are written while the data is made."""

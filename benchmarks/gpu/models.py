@@ -7,7 +7,7 @@ model takes only as long as the disk needs.
 import json
 import math
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
@@ -46,6 +46,12 @@ def train_tokeniser(texts: Iterable[str], size: int) -> Tokenizer:
     )
     tokeniser.train_from_iterator(texts, trainer)
     return tokeniser
+
+
+def chat_text(messages: Iterable[Mapping[str, str]], *, asks: bool = False) -> str:
+    """Return what the chat template makes of `messages`. `asks`: whether an answer is begun after them."""
+    text = "".join(f"<|im_start|>{each['role']}\n{each['content']}<|im_end|>\n" for each in messages)
+    return f"{text}<|im_start|>assistant\n" if asks else text
 
 
 def write_tokeniser(folder: Path, tokeniser: Tokenizer) -> None:

@@ -1,116 +1,109 @@
-"""Run `fedgpt2 train` as the README gives it, and read its figures from its records."""
+"""Run `fedgpt2 train` as the README gives it: first with empty caches, and then with those that this run has left."""
 
-import json
 import os
 import re
 import shlex
+import shutil
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
 
 from benchmarks import ROOT
 from benchmarks.gpu.bench import Bench
-from benchmarks.gpu.programs import PeakMemory, Program, empty_folder, search_path
-from benchmarks.gpu.results import OURS, Result, Speed
+from benchmarks.gpu.programs import PeakMemory, Program, compiler_caches, empty_folder, search_path
+from benchmarks.gpu.records import Record, Records, like_the_last, steady_speed, steps_in, training_seconds
+from benchmarks.gpu.results import COLD, WARM, Result
 from benchmarks.gpu.rows import SEQUENCE, Row
 from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.preparation.prepared_file import PreparedSource
 
-Record: TypeAlias = dict[str, Any]  # a line of rounds.jsonl
-
 _STOP_SECONDS = 60.0  # from a Ctrl-C to the kill
 _LONGEST = 6 * 3600.0  # seconds, for a row without a limit
+_BACKGROUND_SECONDS = 180.0  # for the processes that the cold run leaves behind
 _LOSS_AFTER_STOP = re.compile(r"weights after round [\d,]+ have a validation loss of (\d+\.\d+)")  # it is in no record
-_STEADY_SHARE = 0.15  # of the time of all rounds: the last ones, which give the steady rate
-_STEADY_SECONDS = 8.0
+_SETTLED_SECONDS = 12.0  # of compiled rounds with one step size, after which a quick run is stopped
+_QUICK_SECONDS = 40.0  # from its first round, after which it is stopped in any stage
 
 
-class Records:
-    """Follows rounds.jsonl, notes when each line comes, and keeps a copy."""
-
-    def __init__(self, program: Program, copy: Path) -> None:
-        self._program = program
-        self._path = program.folder / "run" / "rounds.jsonl"
-        self._copy = copy
-        self._size = 0
-        self.rounds: list[Record] = []
-        self.seconds: list[float] = []
-
-    def look(self) -> None:
-        """Read the lines that are new."""
-        if self._path.exists() and (size := self._path.stat().st_size) != self._size:
-            self._size = size
-            text = self._path.read_text()
-            self._copy.write_text(text)
-            for line in text.split("\n")[len(self.rounds) : -1]:
-                self.rounds.append(json.loads(line))
-                self.seconds.append(self._program.seconds)
+def train_twice(bench: Bench, row: Row, *, is_quick: bool) -> None:
+    """Measure and keep the cold and the warm run. `is_quick`: stop each as soon as `has_shown_its_rate`."""
+    caches = empty_folder(bench.work / f"{row.name}.caches")
+    try:
+        for name in (COLD, WARM):
+            bench.say(f"{row.name}: {name} trains")
+            _train(bench, row, name, caches, is_quick=is_quick)
+    finally:
+        shutil.rmtree(caches, ignore_errors=True)
 
 
-def train(bench: Bench, row: Row) -> Result:
-    """Run our command with an empty cache, and stop it after the row's seconds."""
-    name = f"{row.name}.{OURS}"
+def has_shown_its_rate(rounds: Sequence[Record], seconds: Sequence[float]) -> bool:
+    """Whether a run has been compiled for long enough, or has had the time for it. `seconds`: when each round came."""
+    if not rounds:
+        return False
+    settled = like_the_last(rounds) if rounds[-1].get("stage") == "compiled" else []
+    return sum(map(training_seconds, settled)) >= _SETTLED_SECONDS or seconds[-1] - seconds[0] >= _QUICK_SECONDS
+
+
+def _train(bench: Bench, row: Row, name: str, caches: Path, *, is_quick: bool) -> None:
+    """Run our command, stop it after the row's seconds at the latest, and keep its result."""
     arguments = ["fedgpt2", "train", *words_of(train_flags(bench, row))]
+    variables = {**compiler_caches(caches), "FEDGPT2_DATA__CACHE": str(caches / "data")}
     memory = PeakMemory(bench.card)
-    with start(bench, name, ["-m", *arguments]) as program:
-        records = Records(program, bench.out / f"{name}.rounds.jsonl")
+    with start(bench, f"{row.name}.{name}", ["-m", *arguments], variables) as program:
+        records = Records(program, bench.out / f"{row.name}.{name}.rounds.jsonl")
 
         def watch() -> None:
             memory.look()
             records.look()
 
-        is_stopped = not program.wait(row.seconds or _LONGEST, watch)
-        if is_stopped:
+        def has_enough() -> bool:
+            watch()
+            is_ending = sum(each["tokens"] for each in records.rounds) >= row.tokens
+            return is_quick and not is_ending and has_shown_its_rate(records.rounds, records.seconds)
+
+        remarks = []
+        if not program.wait(row.seconds or _LONGEST, has_enough):
+            remarks.append(f"stopped by Ctrl-C after {program.seconds:.0f} s")
             program.interrupt()
             program.wait(program.seconds + _STOP_SECONDS, watch)
-        result = Result(command=shlex.join(arguments), peak_gb=memory.gb, error=program.error())
+        result = Result(command=shlex.join(arguments), peak_gb=memory.gb, error=program.error(), remarks=remarks)
         result.whole_seconds = None if result.error else program.seconds
         records.look()
-        real_share = _real_share(program.folder / "cache") if row.data == "conversations" else 1.0
+        if records.rounds:
+            real_share = _real_share(caches / "data") if row.data == "conversations" else 1.0
+            if real_share is None:
+                remarks.append("the share of padding is unknown, and counts as tokens")
+            result.real_share = real_share or 1.0
+            result.planned_tokens = round(row.tokens * result.real_share)
+            _add_records(result, records.rounds, records.seconds)
+            if late := _LOSS_AFTER_STOP.search(program.output()):
+                result.loss_after = float(late[1])
+        bench.keep(row, name, result)
 
-    if records.rounds:
-        result.real_share = real_share or 1.0
-        result.planned_tokens = round(row.tokens * result.real_share)
-        _add_records(result, records.rounds, records.seconds)
-        if late := _LOSS_AFTER_STOP.search(program.output()):
-            result.loss_after = float(late[1])
-        if real_share is None:
-            result.remarks.append("the share of padding is unknown, and counts as tokens")
-    if is_stopped:
-        result.remarks.append(f"stopped by Ctrl-C after {row.seconds or _LONGEST:g} s")
-    return result
+        if name == COLD and program.has_ended and not program.wait_for_descendants(1.0):
+            remarks.append(_let_the_background_end(program))
+            bench.keep(row, name, result)
 
 
-def start(bench: Bench, name: str, words: Sequence[str]) -> Program:
-    """Start Python with these `words` in an empty folder, which also has the wallets, cache and privacy account."""
+def _let_the_background_end(program: Program) -> str:
+    """Wait for a process that is still filling the cache, and would also slow the next program. Return a remark."""
+    fate = "ended" if program.wait_for_descendants(_BACKGROUND_SECONDS) else "was killed"
+    return f"a process in the background {fate} {program.seconds:.0f} s after the command's start"
+
+
+def start(bench: Bench, name: str, words: Sequence[str], variables: Mapping[str, str] | None = None) -> Program:
+    """Start Python with these `words` in an empty folder, which also has the wallets, cache and privacy account.
+
+    `variables` may name other places.
+    """
     folder = empty_folder(bench.work / name)
-    variables = {
+    usual = {
         "PYTHONPATH": search_path(search_path(os.environ.get("PYTHONPATH", ""), ROOT / "src"), ROOT),
         "FEDGPT2_WALLET__PATH": str(folder / "wallets"),
         "FEDGPT2_DATA__CACHE": str(folder / "cache"),
         "XDG_STATE_HOME": str(folder / "state"),
     }
-    return Program([sys.executable, *words], folder, bench.out / f"{name}.log", variables)
-
-
-def steady_speed(rounds: Sequence[Record], real_share: float = 1.0, enough: float = _STEADY_SECONDS) -> Speed:
-    """Return the rate and the step size of the last rounds, in which a run has reached its fastest way.
-
-    Like a rival's, the rate leaves out evaluations and checkpoints, but nothing else between two rounds.
-    `real_share`: the tokens without padding, for each token of the records. `enough`: the most seconds that are used.
-    """
-    wanted = min(enough, _STEADY_SHARE * sum(map(training_seconds, rounds)))
-    seconds = 0.0
-    tokens = 0
-    steps = 0
-    for record in reversed(rounds):
-        seconds += training_seconds(record)
-        tokens += record["tokens"]
-        steps += _steps(record)
-        if seconds >= wanted:
-            break
-    return Speed(tokens_per_second=real_share * tokens / seconds, step=round(real_share * tokens / steps))
+    return Program([sys.executable, *words], folder, bench.out / f"{name}.log", {**usual, **(variables or {})})
 
 
 def train_flags(bench: Bench, row: Row) -> dict[str, object]:
@@ -138,25 +131,13 @@ def words_of(flags: Mapping[str, object]) -> list[str]:
 def _add_records(result: Result, rounds: Sequence[Record], seconds: Sequence[float]) -> None:
     real_share = result.real_share
     result.first_step_seconds = seconds[0]
-    result.rounds = [(_steps(record), round(real_share * record["tokens"])) for record in rounds]
+    result.rounds = [(steps_in(record), round(real_share * record["tokens"])) for record in rounds]
     result.tokens = sum(tokens for _, tokens in result.rounds)
     result.speeds = [steady_speed(rounds, real_share)]
     losses = [record["val_loss"] for record in rounds]
     result.curve = [(at, loss) for at, loss in zip(seconds, losses, strict=True) if loss is not None]
     result.loss_before = rounds[0]["initial_val_loss"]
     result.loss_after = result.curve[-1][1] if result.curve else None
-
-
-def training_seconds(record: Record) -> float:
-    """Return the time of a round without its evaluation and checkpoint."""
-    phases = record["seconds"]
-    # an evaluation that ran beside the next round is not within the total
-    return float(max(phases["total"] - phases["evaluate"] - phases["checkpoint"], phases["wait"] + phases["snapshot"]))
-
-
-def _steps(record: Record) -> int:
-    found = re.search(r"steps (\d+) to (\d+)", record["miners"][0]["detail"] or "")
-    return int(found[2]) - int(found[1]) + 1 if found else 1
 
 
 def _real_share(cache: Path) -> float | None:

@@ -5,12 +5,17 @@ import shutil
 import signal
 import subprocess
 import time
+import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
+import psutil
+
 _POLL_SECONDS = 0.05
+_SEARCH_SECONDS = 0.25  # between two searches for a program's processes
+_MARKER = "BENCH_GPU_PROGRAM"  # a variable that all processes of a program inherit
 _ERROR_LINES = 12
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "NO", "UNSLOTH_DISABLE_STATISTICS": "1"}
 
@@ -38,8 +43,9 @@ class Program:
         self.folder = folder
         self._log = log
         # Each program compiles as at its first use, unless the environment names a cache.
-        caches = {"TORCHINDUCTOR_CACHE_DIR": str(folder / "inductor"), "TRITON_CACHE_DIR": str(folder / "triton")}
-        environment = {**caches, **os.environ, **_OFFLINE, "PYTHONUNBUFFERED": "1", **variables}
+        environment = {**compiler_caches(folder), **os.environ, **_OFFLINE, "PYTHONUNBUFFERED": "1", **variables}
+        self._marker = uuid.uuid4().hex
+        environment |= {_MARKER: self._marker, "SPT_NOENV": "1"}  # setproctitle would write over the marker
         self.began = time.time()
         with log.open("w") as output:
             self._process = subprocess.Popen(
@@ -80,6 +86,24 @@ class Program:
             time.sleep(_POLL_SECONDS)
         return self.has_ended
 
+    def wait_for_descendants(self, seconds: float) -> bool:
+        """Wait at most so many `seconds` until none of its processes is left. Return whether they have ended."""
+        end = time.monotonic() + seconds
+        while self._descendants():
+            if time.monotonic() > end:
+                return False
+            time.sleep(_SEARCH_SECONDS)
+        return True
+
+    def _descendants(self) -> list[psutil.Process]:
+        """Return its living processes, also those that have left its session or outlived their parents."""
+        found = []
+        for process in psutil.process_iter():
+            with suppress(psutil.Error, OSError):
+                if process.environ().get(_MARKER) == self._marker:
+                    found.append(process)
+        return found
+
     def go_on(self) -> None:
         """Send it the line for which it waits."""
         with suppress(BrokenPipeError):
@@ -91,10 +115,13 @@ class Program:
         self._process.send_signal(signal.SIGINT)
 
     def kill(self) -> None:
-        """End it and its children."""
+        """End it and all that it has started."""
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
+        for process in self._descendants():
+            with suppress(psutil.Error):
+                process.kill()
 
     def output(self) -> str:
         """Return all that it has printed."""
@@ -122,6 +149,11 @@ class PeakMemory:
         """Measure once."""
         if self._card.gb:
             self.gb = max(self.gb or 0.0, self._card.used_gb() - self._before)
+
+
+def compiler_caches(folder: Path) -> dict[str, str]:
+    """Return the variables that put the caches of torch and Triton into `folder`."""
+    return {"TORCHINDUCTOR_CACHE_DIR": str(folder / "inductor"), "TRITON_CACHE_DIR": str(folder / "triton")}
 
 
 def empty_folder(folder: Path) -> Path:

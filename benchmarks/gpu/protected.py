@@ -3,8 +3,8 @@
     python -m benchmarks.gpu.protected
 
 Adapters of rank 64 on a model of 135M parameters learn to answer 1,000 short questions. Our sites are the only ones of
-their runs, and train for nine epochs. Their rates are those of the run's second half, without evaluations and
-checkpoints, but with the noise, the wire and the host's step. Opacus takes steps with as many rows in one process.
+their runs, and train for nine epochs. Their rates are those of the run's second half, without evaluations, checkpoints
+and stalls, but with the noise, the wire and the host's step. Opacus takes steps with as many rows in one process.
 
 The protected site should have half the rate of the unprotected one, and twice that of Opacus. The exit code is 1 if a
 target is missed.
@@ -17,8 +17,10 @@ from dataclasses import replace
 
 from benchmarks.gpu import ours, theirs
 from benchmarks.gpu.bench import Bench, bench_parser
+from benchmarks.gpu.records import Records, training_seconds
 from benchmarks.gpu.rivals.order import facts_in
 from benchmarks.gpu.rows import ROWS, Row, tiny
+from benchmarks.gpu.steady import Piece, steady_rate
 from benchmarks.gpu.table import aligned
 from benchmarks.gpu.verdicts import Verdict
 
@@ -38,15 +40,15 @@ def site_rate(bench: Bench, row: Row, epsilon: str, epochs: int) -> float:
     del flags["tokens"]
     name = f"site.epsilon-{epsilon}"
     with ours.start(bench, name, ["-m", "fedgpt2", "train", *ours.words_of(flags)]) as program:
-        records = ours.Records(program, bench.out / f"{name}.rounds.jsonl")
+        records = Records(program, bench.out / f"{name}.rounds.jsonl")
         program.wait(_LONGEST, records.look)
         records.look()
         if error := program.error():
             raise SystemExit(f"the site with --privacy.epsilon {epsilon} has failed: {error}")
     half = len(records.rounds) // 2
     sizes = [each["tokens"] or 1 for each in records.rounds]  # a protected site tells none, but its rounds are alike
-    rows = epochs * _TRAINED_ROWS[epsilon] * sum(sizes[half:]) / sum(sizes)
-    return rows / sum(map(ours.training_seconds, records.rounds[half:]))
+    rows = [epochs * _TRAINED_ROWS[epsilon] * size / sum(sizes) for size in sizes]
+    return steady_rate(list(map(Piece, rows, map(training_seconds, records.rounds)))[half:])
 
 
 def opacus_rate(bench: Bench, row: Row) -> float:

@@ -4,7 +4,8 @@ from pathlib import Path
 
 import msgspec
 
-OURS = "ours"
+COLD = "ours-cold"  # our command with empty caches
+WARM = "ours-warm"  # the same again, with the caches that this has left
 
 
 class Speed(msgspec.Struct, kw_only=True):
@@ -15,6 +16,8 @@ class Speed(msgspec.Struct, kw_only=True):
     layout: str = ""
     passes: int = 1  # of a rival's step
     recomputes: bool = False
+    stage: str = ""  # how far it is compiled; ours is that of its records
+    replayed: float | None = None  # the share of its passes that were CUDA graphs
     allocated_gb: float | None = None  # the peak of a rival's tensors
 
 
@@ -44,6 +47,7 @@ class Results(msgspec.Struct):
 
     card: str
     rows: dict[str, dict[str, Result]] = {}  # by row and program
+    products: dict[str, Speed] = {}  # by row: the rate of a step's bare matrix products
 
     @classmethod
     def read(cls, folder: Path, card: str) -> "Results":

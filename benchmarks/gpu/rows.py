@@ -1,6 +1,7 @@
 """The rows of the table: which model trains on which data, for how long, and what we aim at."""
 
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Literal
 
 SEQUENCE = 1024  # tokens in a sequence of plain text, as `train` chooses them on a GPU
@@ -40,31 +41,39 @@ class Row:
     rates: tuple[float, ...]  # the rivals' learning rates
     target: float  # least ratio of our tokens a second to the fastest rival's
     gb: float  # that a rival holds on the card between its steps
+    step_gb: float  # an estimate of what it holds during a whole `step`
     small_pass: int  # tokens that a rival computes at a time while others are getting ready on the same card
     sequence: int = SEQUENCE
     gpt2: tuple[int, int, int] = (12, 12, 768)  # layers, heads and width, if there is no `shape`
 
 
-def _lora(shape: Shape, *, tokens: int, seconds: float, rate: float, target: float, gb: float, small_pass: int) -> Row:
-    return Row(
-        name=f"lora-{shape.name}",
-        data="conversations",
-        shape=shape,
-        rank=16,
-        tokens=tokens,
-        seconds=seconds,
-        step=8192,
-        rates=(rate,),
-        target=target,
-        gb=gb,
-        small_pass=small_pass,
-    )
+_lora = partial(Row, data="conversations", rank=16, step=8192)
 
-
-# In fine-tuning, the rivals have the learning rates that `train` would choose for AdamW.
+# In fine-tuning, the rivals have the learning rates that `train` would choose for AdamW. From 1B parameters on, the
+# bare products take about half of a compiled rival's step or more, so nobody can be twice as fast.
 _ROWS = (
-    _lora(SMOLLM2_135M, tokens=12_000_000, seconds=80, rate=1.2e-3, target=2.0, gb=1.2, small_pass=1024),
-    _lora(LLAMA_1B, tokens=4_000_000, seconds=80, rate=4.5e-4, target=2.0, gb=3.5, small_pass=1024),
+    _lora(
+        name="lora-135m",
+        shape=SMOLLM2_135M,
+        tokens=12_000_000,
+        seconds=80,
+        rates=(1.2e-3,),
+        target=2.0,
+        gb=1.2,
+        step_gb=8.0,
+        small_pass=1024,
+    ),
+    _lora(
+        name="lora-1b",
+        shape=LLAMA_1B,
+        tokens=4_000_000,
+        seconds=80,
+        rates=(4.5e-4,),
+        target=1.3,
+        gb=3.5,
+        step_gb=22.0,
+        small_pass=1024,
+    ),
     Row(
         name="full-135m",
         data="text",
@@ -75,9 +84,20 @@ _ROWS = (
         rates=(1.6e-4,),
         target=2.0,
         gb=2.5,
+        step_gb=30.0,
         small_pass=2048,
     ),
-    _lora(LLAMA_8B, tokens=1_400_000, seconds=150, rate=2.25e-4, target=1.2, gb=17.5, small_pass=512),
+    _lora(
+        name="lora-8b",
+        shape=LLAMA_8B,
+        tokens=1_400_000,
+        seconds=150,
+        rates=(2.25e-4,),
+        target=1.2,
+        gb=17.5,
+        step_gb=64.0,
+        small_pass=512,
+    ),
     Row(
         name="pretrain",
         data="corpus",
@@ -88,6 +108,7 @@ _ROWS = (
         rates=(6e-4, 1.2e-3, 2.4e-3),
         target=1.0,
         gb=3.0,
+        step_gb=14.0,
         small_pass=16_384,
     ),
 )

@@ -3,14 +3,18 @@
 from collections.abc import Iterator, Mapping, Sequence
 from textwrap import indent
 
-from benchmarks.gpu.results import OURS, Result, Results, Speed
+from benchmarks.gpu.results import COLD, WARM, Result, Results, Speed
 from benchmarks.gpu.rows import ROWS
-from benchmarks.gpu.verdicts import best_speed, verdicts
+from benchmarks.gpu.verdicts import best_speed, our_steady_run, verdicts
 
-_COLUMNS = ("program", "tokens/s", "step", "batches", "first step", "whole", "tokens", "GB", "loss before", "after")
-_LEGEND = (
-    "Tokens are counted without padding. GB is the peak on the card; with a star, it is only that of a trial's tensors."
+_COLUMNS = (
+    *("program", "tokens/s", "share", "step", "stage", "batches"),
+    *("first step", "whole", "tokens", "GB", "loss before", "after"),
 )
+_LEGEND = f"""\
+{COLD} begins with empty caches, and {WARM} with those that it has left. Tokens are counted without padding.
+Rates leave out stalls, and whole times include them. The share is that of the card's rate for a step's bare products.
+GB is the peak on the card; with a star, it is only that of a trial's tensors."""
 
 
 def page(results: Results) -> str:
@@ -18,7 +22,8 @@ def page(results: Results) -> str:
     lines = [f"# {results.card}", "", _LEGEND]
     for name, row in ROWS.items():
         if programs := results.rows.get(name):
-            lines += ["", f"## {name}", "", *aligned([_COLUMNS, *_cells(programs)]), ""]
+            products = results.products.get(name)
+            lines += ["", f"## {name}", "", *aligned([_COLUMNS, *_cells(programs, products)]), ""]
             lines += map(str, verdicts(row, programs))
             lines += _notes(programs)
     return "\n".join(lines) + "\n"
@@ -26,7 +31,10 @@ def page(results: Results) -> str:
 
 def summary(result: Result) -> str:
     """Return one line on a program that has just ended."""
-    parts = [f"{each.tokens_per_second:,.0f} tokens/s at {each.step:,} {each.layout}".strip() for each in result.speeds]
+    parts = [
+        f"{each.tokens_per_second:,.0f} tokens/s at {each.step:,} {each.layout or _stage(each)}".strip()
+        for each in result.speeds
+    ]
     if result.absent:
         parts.append("absent")
     if result.error:
@@ -35,8 +43,10 @@ def summary(result: Result) -> str:
     return "; ".join(parts)
 
 
-def _cells(programs: Mapping[str, Result]) -> Iterator[Sequence[str]]:
-    our_speeds = programs.get(OURS, Result()).speeds
+def _cells(programs: Mapping[str, Result], products: Speed | None) -> Iterator[Sequence[str]]:
+    our_speeds = programs.get(our_steady_run(programs), Result()).speeds
+    if products:
+        programs = {**programs, "bare products": Result(speeds=[products])}
     for name, result in programs.items():
         if result.absent:
             continue
@@ -44,8 +54,10 @@ def _cells(programs: Mapping[str, Result]) -> Iterator[Sequence[str]]:
         yield (
             name,
             _number(speed and speed.tokens_per_second, "{:,.0f}"),
+            _number(speed and products and speed.tokens_per_second / products.tokens_per_second, "{:.0%}"),
             _number(speed and speed.step, "{:,}"),
-            _batches(speed) if speed and name != OURS else "",
+            _stage(speed) if speed else "",
+            _batches(speed) if speed else "",
             _number(result.first_step_seconds, "{:.1f} s"),
             _number(result.whole_seconds, "{:.1f} s"),
             _number(result.tokens or None, "{:,}"),
@@ -53,6 +65,11 @@ def _cells(programs: Mapping[str, Result]) -> Iterator[Sequence[str]]:
             _number(result.loss_before, "{:.3f}"),
             _number(result.loss_after, "{:.3f}"),
         )
+
+
+def _stage(speed: Speed) -> str:
+    graphs = "" if speed.replayed is None else f"{speed.replayed:.0%} graphs"
+    return ", ".join(filter(None, [speed.stage, graphs]))
 
 
 def _batches(speed: Speed) -> str:

@@ -10,14 +10,14 @@ import msgspec
 
 from benchmarks import ROOT
 from benchmarks.gpu.bench import Bench
-from benchmarks.gpu.programs import PeakMemory, Program, empty_folder, search_path
-from benchmarks.gpu.results import Result, Speed
-from benchmarks.gpu.rivals.order import PADDED, Order, facts_in
+from benchmarks.gpu.programs import PeakMemory, Program, compiler_caches, empty_folder, search_path
+from benchmarks.gpu.results import COLD, Result, Speed
+from benchmarks.gpu.rivals.order import FLAT, PADDED, Order, facts_in
 from benchmarks.gpu.rows import Row
 
 _TURN_SECONDS = 30.0  # that a trial may take for each layout and size, beside the timed ones
 _LONGEST = 6 * 3600.0  # seconds of a whole job
-_FRUGAL_FIRST = ("unsloth", "liger", "compiled", "plain")  # whoever has had its turn makes room on the card
+_FRUGAL_FIRST = ("unsloth", "liger", "compiled", "graphed", "plain")  # whoever has had its turn makes room on the card
 
 
 @dataclass(frozen=True)
@@ -32,6 +32,16 @@ class Entry:
     def name(self) -> str:
         """Its name in the table."""
         return self.rival if self.row.shape else f"{self.rival}-{self.rate:g}"
+
+    @property
+    def is_static(self) -> bool:
+        """Whether it is compiled for one shape. For conversations, that takes flat rows of one length."""
+        return self.rival == "graphed" or (self.rival == "compiled" and self.row.data != "conversations")
+
+    @property
+    def gb(self) -> float:
+        """What it holds on the card while it gets ready for a trial. Static shapes are compiled with whole steps."""
+        return self.row.step_gb if self.is_static else self.row.gb
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,14 +64,17 @@ def try_out(bench: Bench, entries: Sequence[Entry], trial: Trial) -> None:
             orders = {entry: _trial_order(bench, entry, trial) for entry in group}
             programs = {entry: running.enter_context(start(bench, entry, orders[entry])) for entry in group}
             for entry, program in list(programs.items()):
-                if not _gets_ready(program, trial.ready_seconds):
+                if not _tells(program, "ready", trial.ready_seconds):
                     bench.keep(entry.row, entry.name, _result(program))
                     programs.pop(entry).kill()
 
             for entry, program in programs.items():
                 measurements = len(orders[entry].steps) * len(orders[entry].layouts)
                 program.go_on()
-                program.wait(program.seconds + measurements * (trial.timed_seconds + _TURN_SECONDS))
+                # with static shapes, each further size is compiled in the turn
+                seconds = measurements * (trial.timed_seconds + _TURN_SECONDS)
+                seconds += entry.is_static * (measurements - 1) * trial.ready_seconds
+                _tells(program, "done", program.seconds + seconds)
                 bench.keep(entry.row, entry.name, _result(program))
                 program.kill()
 
@@ -70,7 +83,7 @@ def groups_of(entries: Sequence[Entry], gb: float, cores: int) -> Iterator[list[
     """Divide the entries into groups that hold at most `gb` on the card, and have a core for each."""
     group: list[Entry] = []
     for entry in entries:
-        if group and (len(group) == cores or 0 < gb < sum(each.row.gb for each in [*group, entry])):
+        if group and (len(group) == cores or 0 < gb < sum(each.gb for each in [*group, entry])):
             yield group
             group = []
         group.append(entry)
@@ -79,9 +92,9 @@ def groups_of(entries: Sequence[Entry], gb: float, cores: int) -> Iterator[list[
 
 
 def train(bench: Bench, entry: Entry) -> Result:
-    """Let a rival do the whole job, in the layout that was fastest in its trial."""
+    """Let a rival do the whole job as our cold run did, in the layout that was fastest in its trial."""
     row = entry.row
-    ours = bench.result(row)
+    ours = bench.result(row, COLD)
     tried = bench.result(row, entry.name).speeds
     layout = max(tried, key=lambda speed: speed.tokens_per_second).layout if tried else PADDED
     # In fine-tuning, a rival ends where our run was stopped. In pretraining, it sets the goal for ours.
@@ -123,6 +136,7 @@ def order_for(bench: Bench, entry: Entry) -> Order:
     return Order(
         rival=entry.rival,
         is_trial=False,
+        is_static=entry.is_static,
         model=str(bench.inputs.model(row.shape)) if row.shape else "",
         gpt2=list(row.gpt2),
         data=str(bench.inputs.data(row)),
@@ -137,12 +151,14 @@ def order_for(bench: Bench, entry: Entry) -> Order:
 
 def _trial_order(bench: Bench, entry: Entry, trial: Trial) -> Order:
     row = entry.row
-    layouts = list(trial.layouts) if row.data == "conversations" else [PADDED]
+    layouts = [PADDED]
+    if row.data == "conversations":
+        layouts = [FLAT] if entry.is_static else list(trial.layouts)
     return replace(
         order_for(bench, entry),
         is_trial=True,
         layouts=layouts,
-        steps=list(trial.steps) or [speed.step for speed in bench.result(row).speeds] or [row.step],
+        steps=list(trial.steps) or [bench.steady_step(row)],
         timed_seconds=trial.timed_seconds,
         hurry_after=0.6 * trial.ready_seconds,
     )
@@ -158,22 +174,26 @@ def start(bench: Bench, entry: Entry, order: Order, module: str = "benchmarks.gp
     variables = {"PYTHONPATH": search_path(given_path, ROOT)}
     if order.is_trial:
         variables["TORCHINDUCTOR_COMPILE_THREADS"] = "4"  # each would otherwise start a process for every core
+    else:  # its whole time is compared with that of our cold run
+        variables |= compiler_caches(folder)
     python = os.environ.get(f"{prefix}_PYTHON", sys.executable)
     return Program([python, "-m", module], folder, bench.out / f"{name}.log", variables)
 
 
-def _gets_ready(program: Program, seconds: float) -> bool:
-    def is_ready() -> bool:
-        return "ready" in facts_in(program.folder)
+def _tells(program: Program, fact: str, until: float) -> bool:
+    """Wait for a `fact`, at most `until` so many seconds after the start. Return whether a living rival told it."""
 
-    return not program.wait(seconds, is_ready) and is_ready()
+    def has_told() -> bool:
+        return fact in facts_in(program.folder)
+
+    return not program.wait(until, has_told) and has_told()
 
 
 def _result(program: Program) -> Result:
     facts = facts_in(program.folder)
     return Result(
         absent=facts.get("absent", []),
-        error=program.error(),
+        error="" if "done" in facts else program.error(),
         remarks=[f"no time was left to try {layout} batches" for layout in facts.get("untried", [])],
         speeds=msgspec.convert(facts.get("speeds", []), list[Speed]),
         first_step_seconds=facts["first_step_at"] - program.began if "first_step_at" in facts else None,

@@ -1,11 +1,15 @@
-"""Compare our figures in a row with the rivals', and with the targets."""
+"""Compare our figures in a row with the rivals', and with the targets.
+
+The rivals compile before their steps are timed, so their rates are compared with that of our warm run. A whole job
+begins with empty caches, so its time and its losses are compared with those of our cold run.
+"""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from benchmarks.gpu.results import OURS, Result, Speed
+from benchmarks.gpu.results import COLD, WARM, Result, Speed
 from benchmarks.gpu.rows import Row
 
 SAME_LOSS = 0.05  # nats; the programs cut a text at different places, and order their steps differently
@@ -25,15 +29,20 @@ class Verdict(NamedTuple):
 
 def verdicts(row: Row, programs: Mapping[str, Result]) -> list[Verdict]:
     """Return all comparisons for which there are figures."""
-    if OURS not in programs:
+    if COLD not in programs:
         return []
-    ours = programs[OURS]
-    rivals = {name: result for name, result in programs.items() if name != OURS}
-    found = [Verdict(False, "our command has failed")] if ours.error else []
-    found += _speed(row, ours, rivals)
+    ours = programs[COLD]
+    rivals = {name: result for name, result in programs.items() if name not in (COLD, WARM)}
+    found = [Verdict(False, f"{name} has failed") for name in (COLD, WARM) if programs.get(name, Result()).error]
+    found += _speed(row, our_steady_run(programs), programs[our_steady_run(programs)], rivals)
     if row.shape:
         return [*found, *_losses(ours, rivals), *_whole_time(ours, rivals)]
     return [*found, *_time_to_loss(ours, rivals)]
+
+
+def our_steady_run(programs: Mapping[str, Result]) -> str:
+    """Return which of our runs has the rate that is compared: the warm one, unless it has none."""
+    return WARM if programs.get(WARM, Result()).speeds else COLD
 
 
 def best_speed(result: Result, step: int | None) -> Speed | None:
@@ -52,14 +61,14 @@ def seconds_to(goal: float, curve: Sequence[tuple[float, float]]) -> float | Non
     return None
 
 
-def _speed(row: Row, ours: Result, rivals: Mapping[str, Result]) -> Iterator[Verdict]:
+def _speed(row: Row, name: str, ours: Result, rivals: Mapping[str, Result]) -> Iterator[Verdict]:
     for our in ours.speeds:
         speeds = {name: best_speed(result, our.step) for name, result in rivals.items()}
         rates = {name: speed.tokens_per_second for name, speed in speeds.items() if speed}
         if rates:
             fastest = max(rates, key=rates.__getitem__)
             ratio = our.tokens_per_second / rates[fastest]
-            text = f"{ratio:.2f} times the tokens a second of {fastest}; the target is {row.target:g}"
+            text = f"{name} has {ratio:.2f} times the tokens a second of {fastest}; the target is {row.target:g}"
             yield Verdict(ratio >= row.target, text)
         elif any(result.speeds for result in rivals.values()):
             yield Verdict(False, f"no rival was timed with steps of about {our.step:,} tokens, as ours were")
@@ -82,7 +91,7 @@ def _whole_time(ours: Result, rivals: Mapping[str, Result]) -> Iterator[Verdict]
     times = {name: each.whole_seconds for name, each in _on_same_data(ours, rivals).items() if each.whole_seconds}
     if times and ours.whole_seconds:
         soonest = min(times, key=times.__getitem__)
-        text = f"the whole command takes {ours.whole_seconds:.0f} s, and that of {soonest} {times[soonest]:.0f} s"
+        text = f"from empty caches, our command takes {ours.whole_seconds:.0f} s, and {soonest} {times[soonest]:.0f} s"
         yield Verdict(ours.whole_seconds <= times[soonest], text)
 
 
@@ -90,7 +99,7 @@ def _time_to_loss(ours: Result, rivals: Mapping[str, Result]) -> Iterator[Verdic
     if not (best := _lowest_loss(rivals)) or not (their_seconds := rivals[best[0]].whole_seconds):
         return
     name, goal = best
-    reached = f"the loss {goal:.3f}, for which {name} needs {their_seconds:.0f} s,"
+    reached = f"from empty caches, the loss {goal:.3f}, for which {name} needs {their_seconds:.0f} s,"
     if (seconds := seconds_to(goal, ours.curve)) is None:
         yield Verdict(False, f"{reached} is not reached")
     else:

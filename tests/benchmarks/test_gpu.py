@@ -7,36 +7,27 @@ import sys
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
-import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks import ROOT
-from benchmarks.gpu import founding
+from benchmarks.gpu import founding, ours
+from benchmarks.gpu.bench import Bench, bench_parser
 from benchmarks.gpu.everything import run_part
-from benchmarks.gpu.inputs import FEW, Inputs
-from benchmarks.gpu.ours import steady_speed
+from benchmarks.gpu.products import bare_speed, matrices_of
 from benchmarks.gpu.programs import Program, empty_folder
-from benchmarks.gpu.results import Result, Results, Speed
-from benchmarks.gpu.rivals.batches import Document, passes_of, steps_of, tokens_in
-from benchmarks.gpu.rivals.loop import Loop
-from benchmarks.gpu.rivals.order import FLAT, PADDED, Order
-from benchmarks.gpu.rows import ROWS, TINY, tiny
+from benchmarks.gpu.results import COLD, WARM, Result, Results, Speed
+from benchmarks.gpu.rivals.order import FLAT, PADDED
+from benchmarks.gpu.rows import ROWS, tiny
 from benchmarks.gpu.table import page
 from benchmarks.gpu.theirs import Entry, groups_of, steps_like
 from benchmarks.gpu.verdicts import seconds_to, verdicts
-
-
-def documents_of_many_lengths() -> list[Document]:
-    return [Document(np.zeros(length, np.int64), 1) for length in np.random.default_rng(0).integers(20, 400, 500)]
+from tests.support.platforms import linux_only
 
 
 def timed(rate: float, step: int = 8192, **figures) -> Result:
     return Result(speeds=[Speed(tokens_per_second=rate, step=step)], **figures)
-
-
-def record(steps: range, tokens: int, wait: float, evaluate: float = 0.0) -> dict:
-    seconds = {"total": wait + evaluate, "wait": wait, "evaluate": evaluate, "snapshot": 0.0, "checkpoint": 0.0}
-    return {"tokens": tokens, "seconds": seconds, "miners": [{"detail": f"direct steps {steps[0]} to {steps[-1]}"}]}
 
 
 def bench(folder: Path, *arguments: str, **variables: str) -> dict:
@@ -55,34 +46,6 @@ def test_the_rivals_steps_grow_as_ours_and_end_with_their_tokens() -> None:
     assert steps_like([], tokens=250, usual=100) == [100, 100, 50]
 
 
-@pytest.mark.parametrize("layout", [PADDED, FLAT])
-def test_steps_have_the_sizes_asked_for(layout: str) -> None:
-    sizes = list(range(1000, 9000, 50))
-    tokens = [tokens_in(step) for step in steps_of(documents_of_many_lengths(), sizes, layout)]
-    assert tokens == pytest.approx(sizes, abs=800)
-    assert sum(tokens) == pytest.approx(sum(sizes), abs=400)
-
-
-def test_padded_steps_have_little_padding() -> None:
-    steps = list(steps_of(documents_of_many_lengths(), [8192] * 64, PADDED))
-    computed = sum(len(step) * max(len(each.tokens) for each in step) for step in steps)
-    assert computed < 1.05 * sum(map(tokens_in, steps))
-
-
-def test_passes_keep_every_document_once() -> None:
-    step = documents_of_many_lengths()[:40]
-    passes = passes_of(step, 2000)
-    assert [id(each) for part in passes for each in part] == [id(each) for each in step]
-    assert max(map(tokens_in, passes)) < 2400
-
-
-def test_our_steady_rate_is_that_of_the_last_rounds_without_padding_and_evaluations() -> None:
-    slow = [record(range(1, 11), 10_000, wait=5.0)] * 10
-    fast = [record(range(101, 111), 80_000, wait=5.0), record(range(111, 121), 80_000, wait=5.0, evaluate=2.0)]
-    speed = steady_speed([*slow, *fast], real_share=0.9)
-    assert (speed.tokens_per_second, speed.step) == (pytest.approx(14_400), 7200)
-
-
 def test_rivals_share_a_card_only_as_far_as_its_memory_and_the_cores_allow() -> None:
     entries = [Entry(ROWS[name], "plain", 1e-3) for name in ("lora-8b", "lora-8b", "lora-1b", "lora-135m")]
     assert [len(group) for group in groups_of(entries, gb=100, cores=16)] == [4]
@@ -90,19 +53,73 @@ def test_rivals_share_a_card_only_as_far_as_its_memory_and_the_cores_allow() -> 
     assert [len(group) for group in groups_of(entries, gb=10, cores=16)] == [1, 1, 2]
 
 
+def test_static_shapes_are_compiled_with_whole_steps_and_need_their_memory() -> None:
+    rivals = ("plain", "compiled", "graphed")
+    assert [Entry(ROWS["lora-1b"], each, 1e-3).is_static for each in rivals] == [False, False, True]
+    assert [Entry(ROWS["full-135m"], each, 1e-3).is_static for each in rivals] == [False, True, True]
+    entries = [Entry(ROWS["lora-1b"], each, 1e-3) for each in rivals]
+    assert [len(group) for group in groups_of(entries, gb=16, cores=16)] == [2, 1]
+
+
+def test_the_rate_is_that_of_the_warm_run_and_the_whole_time_that_of_the_cold_one() -> None:
+    programs = {
+        COLD: timed(90, tokens=1000, whole_seconds=70.0),
+        WARM: timed(135, tokens=1000, whole_seconds=40.0),
+        "graphed": timed(100, tokens=1000, whole_seconds=60.0),
+    }
+    assert verdicts(ROWS["lora-1b"], programs) == [
+        (True, "ours-warm has 1.35 times the tokens a second of graphed; the target is 1.3"),
+        (False, "from empty caches, our command takes 70 s, and graphed 60 s"),
+    ]
+    failure, rate, _ = verdicts(ROWS["lora-1b"], programs | {WARM: Result(error="exit code 1")})
+    assert failure == (False, "ours-warm has failed")
+    assert rate.text.startswith("ours-cold has 0.90 times")
+
+
+def test_the_page_gives_the_stage_and_the_share_of_the_bare_products() -> None:
+    warm = Result(speeds=[Speed(tokens_per_second=300, step=8192, stage="compiled", replayed=0.75)])
+    programs = {COLD: timed(100), WARM: warm, "plain": timed(50)}
+    text = page(Results("card", {"lora-1b": programs}, {"lora-1b": Speed(tokens_per_second=500, step=8192)}))
+    table = [[cell.strip() for cell in line.split("|")[1:6]] for line in text.splitlines() if line.startswith("|")]
+    assert table[2:] == [
+        [COLD, "100", "20%", "8,192", ""],
+        [WARM, "300", "60%", "8,192", "compiled, 75% graphs"],
+        ["plain", "50", "10%", "8,192", ""],
+        ["bare products", "500", "100%", "8,192", ""],
+    ]
+
+
+@pytest.mark.parametrize(("name", "weights"), [("lora-135m", 134.5e6), ("lora-8b", 7505e6), ("pretrain", 123.6e6)])
+def test_the_bare_products_have_the_published_matrices(name: str, weights: float) -> None:
+    matrices = matrices_of(ROWS[name], 8192, target_share=0.5)
+    assert sum(each.inputs * each.outputs * each.count for each in matrices) == pytest.approx(weights, rel=1e-3)
+    assert [each.tokens for each in matrices] == [8192] * 4 + [4096]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "products"), [("lora-135m", 2), ("full-135m", 3)])
+def test_only_a_trained_matrix_has_a_product_for_its_own_gradient(name: str, products: int) -> None:
+    row = tiny(ROWS[name])
+    with FlopCounterMode(display=False) as counter:
+        speed = bare_speed(row, 64, 0.5, "cpu", seconds=1e-9)
+    forward = sum(2 * np.prod(each) for each in matrices_of(row, 64, 0.5))
+    assert counter.get_total_flops() == 3 * products * forward  # two passes come before the timed one
+    assert speed.step == 64
+
+
 def test_we_are_compared_with_the_fastest_rival_at_our_step_size() -> None:
-    programs = {"ours": timed(300), "plain": timed(100), "liger": timed(140), "compiled": timed(900, step=32_768)}
+    programs = {COLD: timed(300), "plain": timed(100), "liger": timed(140), "compiled": timed(900, step=32_768)}
     (verdict,) = verdicts(ROWS["lora-1b"], programs)
     assert verdict.holds
-    assert verdict.text.startswith("2.14 times the tokens a second of liger")
-    (verdict,) = verdicts(ROWS["lora-1b"], {"ours": timed(9000), "compiled": programs["compiled"]})
+    assert verdict.text.startswith("ours-cold has 2.14 times the tokens a second of liger")
+    (verdict,) = verdicts(ROWS["lora-1b"], {COLD: timed(9000), "compiled": programs["compiled"]})
     assert not verdict.holds
 
 
 @pytest.mark.parametrize("theirs", [{"loss_before": 9.0}, {"loss_after": 4.0}, {"whole_seconds": 50.0}])
 def test_speed_does_not_make_up_for_another_loss_or_a_longer_command(theirs: dict) -> None:
     ours = {"tokens": 1000, "loss_before": 10.0, "loss_after": 5.0, "whole_seconds": 60.0}
-    found = verdicts(ROWS["lora-1b"], {"ours": timed(300, **ours), "plain": timed(100, **ours | theirs)})
+    found = verdicts(ROWS["lora-1b"], {COLD: timed(300, **ours), "plain": timed(100, **ours | theirs)})
     assert [each.holds for each in found].count(False) == 1
 
 
@@ -110,13 +127,13 @@ def test_pretraining_must_reach_the_best_rates_loss_in_half_its_time() -> None:
     curve = [(10.0, 5.0), (30.0, 3.0), (50.0, 2.0)]
     assert (seconds_to(4.0, curve), seconds_to(1.0, curve)) == (20.0, None)
     rivals = {"low": Result(loss_after=4.0, whole_seconds=90.0), "best": Result(loss_after=2.5, whole_seconds=70.0)}
-    (verdict,) = verdicts(ROWS["pretrain"], {"ours": Result(curve=curve), **rivals})
+    (verdict,) = verdicts(ROWS["pretrain"], {COLD: Result(curve=curve), **rivals})
     assert not verdict.holds
     assert "0.57 of that time" in verdict.text
 
 
 def test_the_page_names_absent_and_failed_rivals() -> None:
-    programs = {"ours": timed(300), "liger": Result(absent=["liger_kernel"]), "unsloth": Result(error="code 1\nwhy")}
+    programs = {COLD: timed(300), "liger": Result(absent=["liger_kernel"]), "unsloth": Result(error="code 1\nwhy")}
     text = page(Results("card", {"lora-1b": programs}))
     assert "liger is absent: liger_kernel is not installed" in text
     assert "unsloth has failed" in text
@@ -152,44 +169,34 @@ def test_a_program_that_outlasts_its_limit_is_reported_and_ended(tmp_path: Path)
     assert program.has_ended
 
 
+@linux_only("the variables of other processes")
+def test_a_program_is_ended_with_a_process_that_has_left_its_session(tmp_path: Path) -> None:
+    code = "import subprocess; print(subprocess.Popen(['sleep', '600'], start_new_session=True).pid)"
+    with Program([sys.executable, "-c", code], empty_folder(tmp_path / "work"), tmp_path / "log", {}) as program:
+        assert program.wait(600)
+        assert psutil.pid_exists(int(program.output()))
+        assert not program.wait_for_descendants(0)
+    assert program.wait_for_descendants(60)
+
+
+@linux_only("the variables of other processes")
 @pytest.mark.slow
-def test_a_rival_without_memory_divides_its_step_and_then_recomputes(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.setenv("USE_HUB_KERNELS", "NO")
-    row = tiny(ROWS["full-135m"])
-    inputs = Inputs(tmp_path, FEW)
-    inputs.make([row])
-    order = Order(
-        rival="plain",
-        is_trial=False,
-        model=str(inputs.model(TINY)),
-        gpt2=[],
-        data=str(inputs.data(row)),
-        sequence=128,
-        rank=0,
-        rate=1e-2,
-        layouts=[PADDED],
-        steps=[],
-        small_pass=128,
-    )
+def test_the_warm_run_finds_what_the_cold_runs_background_has_compiled(tmp_path: Path, monkeypatch) -> None:
+    out = tmp_path / "out"
+    # the background goes on only when the cold run has been noted as ended
+    background = f"until [ -e {out}/results.json ]; do sleep 0.1; done; sleep 2; mkdir $TORCHINDUCTOR_CACHE_DIR"
+    code = "import os, subprocess; print(os.path.exists(os.environ['TORCHINDUCTOR_CACHE_DIR']));"
+    code += f"subprocess.Popen({background!r}, shell=True, start_new_session=True)"
+    start = ours.start
+    monkeypatch.setattr(ours, "start", lambda bench, name, _, variables: start(bench, name, ["-c", code], variables))
+    monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))  # the user's own cache is not empty
+    bench = Bench.of(bench_parser("").parse_args(["--tiny", "--work", str(tmp_path / "work"), "--out", str(out)]))
+    row = tiny(ROWS["lora-135m"])
 
-    def after_a_step(most_rows: int, most_recomputed_rows: int) -> Loop:
-        loop = Loop(order)
-
-        def refuse(_module, arguments) -> None:
-            if torch.is_grad_enabled() and len(arguments[0]) > (most_recomputed_rows if loop.recomputes else most_rows):
-                raise torch.OutOfMemoryError
-
-        loop.model.lm_head.register_forward_pre_hook(refuse)
-        loop.step(loop.documents[:8], PADDED, order.rate)
-        return loop
-
-    with torch.random.fork_rng():
-        whole, divided, recomputed = after_a_step(8, 8), after_a_step(3, 8), after_a_step(0, 8)
-        with pytest.raises(torch.OutOfMemoryError, match="single sequence"):
-            after_a_step(0, 0)
-    assert (divided.recomputes, recomputed.recomputes) == (False, True)
-    assert divided.held_out_loss() == pytest.approx(whole.held_out_loss(), abs=2e-3)
-    assert recomputed.held_out_loss() == pytest.approx(whole.held_out_loss(), abs=2e-3)
+    ours.train_twice(bench, row, is_quick=False)
+    assert [(out / f"{row.name}.{name}.log").read_text() for name in (COLD, WARM)] == ["False\n", "True\n"]
+    assert "in the background ended" in bench.result(row, COLD).remarks[0]
+    assert not list(bench.work.iterdir())
 
 
 @pytest.mark.slow
@@ -200,25 +207,29 @@ def test_a_row_of_conversations_from_end_to_end(tmp_path: Path) -> None:
     only = ("--only", "ours", "plain", "unsloth")
     found = bench(tmp_path, "lora-135m", *only, BENCH_GPU_UNSLOTH_PYTHONPATH=str(broken))
 
-    ours, plain, unsloth = (found["rows"]["lora-135m"][name] for name in only[1:])
+    ours, warm, plain, unsloth = (found["rows"]["lora-135m"][name] for name in (COLD, WARM, *only[2:]))
+    assert warm["tokens"] == ours["tokens"]
+    assert found["products"]["lora-135m"]["step"] == warm["speeds"][0]["step"]
     assert unsloth["error"].endswith("RuntimeError: no kernel image")
     assert 0.7 < ours["real_share"] < 1
     assert plain["tokens"] == pytest.approx(ours["tokens"], rel=0.05)
     assert plain["loss_before"] == pytest.approx(ours["loss_before"], abs=1e-3)
     assert {speed["layout"] for speed in plain["speeds"]} == {PADDED, FLAT}
-    for each in (ours, plain):
+    for each in (ours, warm, plain):
         assert each["loss_after"] < each["loss_before"]
         assert 0 < each["first_step_seconds"] < each["whole_seconds"]
     assert len(found["verdicts"]["lora-135m"]) == 4
     kept = {path.name for path in (tmp_path / "out").iterdir()}
-    assert {"results.json", "table.md", "lora-135m.ours.rounds.jsonl", "lora-135m.plain.log"} <= kept
+    assert {"results.json", "table.md", "lora-135m.ours-cold.rounds.jsonl", "lora-135m.plain.log"} <= kept
 
 
 @pytest.mark.slow(ci=False)
 def test_pretraining_from_end_to_end_in_two_calls(tmp_path: Path) -> None:
     bench(tmp_path, "pretrain", "--only", "ours")
     found = bench(tmp_path, "pretrain", "--only", "rivals", "--rates", "0.01")
-    ours, rival = (found["rows"]["pretrain"][name] for name in ("ours", "compiled-0.01"))
+    ours, *rivals = (found["rows"]["pretrain"][name] for name in (COLD, "compiled-0.01", "graphed-0.01"))
+    assert all(each["speeds"] for each in rivals)
+    (rival,) = (each for each in rivals if "tokens" in each)
     assert rival["tokens"] == pytest.approx(12_000, rel=0.05)
     assert rival["loss_before"] == pytest.approx(ours["loss_before"], abs=0.2)
     assert rival["loss_after"] < rival["loss_before"]

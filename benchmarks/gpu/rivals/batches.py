@@ -3,8 +3,8 @@
 import json
 import math
 import random
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import accumulate, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -61,7 +61,7 @@ def targets_in(documents: Sequence[Document]) -> int:
 def steps_of(documents: Sequence[Document], sizes: Sequence[int], layout: str) -> Iterator[list[Document]]:
     """Yield the documents of steps with about these `sizes`, in shuffled epochs. Rounding errors do not add up."""
     draw = random.Random(0)  # noqa: S311  (an order, not a secret)
-    source = _epochs(documents, draw)
+    source = epochs_of(documents, draw)
     owed = 0
     for first in range(0, len(sizes), _SORTED_STEPS):
         some_sizes = sizes[first : first + _SORTED_STEPS]
@@ -95,12 +95,20 @@ def tensors_of(documents: Sequence[Document], layout: str, device: torch.device)
         arrays = {"input_ids": _padded(tokens, 0), "labels": _padded(labels, IGNORED)}
 
     tensors = {name: torch.from_numpy(array.astype(np.int64)) for name, array in arrays.items()}
+    if layout == FLAT:
+        tensors["cu_seq_lens_q"] = torch.tensor([0, *accumulate(map(len, tokens))], dtype=torch.int32)
+    return on_device(tensors, device)
+
+
+def on_device(tensors: Mapping[str, torch.Tensor], device: torch.device) -> dict[str, torch.Tensor]:
+    """Copy tensors from the host, which does not wait for that."""
     if device.type == "cpu":
-        return tensors
+        return dict(tensors)
     return {name: tensor.pin_memory().to(device, non_blocking=True) for name, tensor in tensors.items()}
 
 
-def _epochs(documents: Sequence[Document], draw: random.Random) -> Iterator[Document]:
+def epochs_of(documents: Sequence[Document], draw: random.Random) -> Iterator[Document]:
+    """Yield the documents without end, in a new order for each epoch."""
     while True:
         yield from draw.sample(documents, len(documents))
 

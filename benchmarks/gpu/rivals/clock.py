@@ -1,12 +1,13 @@
-"""Time steps where they are computed, without making the host wait for the device."""
+"""Time steps where they are computed, without leaving the device idle."""
 
 import time
 from itertools import pairwise
-from statistics import median
 
 import torch
 
-_STALL = 3.0  # a step that takes so many times as long for a token as the median one has compiled something
+from benchmarks.gpu.steady import Piece, steady_rate
+
+_AHEAD = 2  # steps that the host may be ahead; with graphs, it would queue many more than it has time to measure
 
 
 class Clock:
@@ -21,6 +22,8 @@ class Clock:
         """Note that a step has been given to the device."""
         self._moments.append(self._now())
         self.tokens.append(tokens)
+        if self._is_cuda and len(self._moments) > _AHEAD:
+            self._moments[-_AHEAD - 1].synchronize()
 
     def wait(self) -> None:
         """Wait until the device has taken all steps."""
@@ -28,14 +31,11 @@ class Clock:
             torch.cuda.synchronize()
 
     def steady_rate(self, last: int) -> float:
-        """Return the tokens a second of the `last` steps, without those that stalled."""
+        """Return the tokens a second of the `last` steps, without stalls."""
         self.wait()
         pairs = pairwise(self._moments[-last - 1 :])
         seconds = [start.elapsed_time(end) / 1000 if self._is_cuda else end - start for start, end in pairs]
-        steps = list(zip(self.tokens[-last:], seconds, strict=True))
-        usual = median(time / tokens for tokens, time in steps)
-        steady = [(tokens, time) for tokens, time in steps if time / tokens <= _STALL * usual]
-        return sum(tokens for tokens, _ in steady) / sum(time for _, time in steady)
+        return steady_rate(list(map(Piece, self.tokens[-last:], seconds)))
 
     def _now(self) -> torch.cuda.Event | float:
         if not self._is_cuda:

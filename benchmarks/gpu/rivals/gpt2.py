@@ -9,7 +9,7 @@ from torch.nn import functional
 
 from benchmarks.gpu.rivals.batches import IGNORED
 
-_VOCABULARY = 50_304
+VOCABULARY = 50_304
 _DEVIATION = 0.02
 
 
@@ -46,7 +46,7 @@ class GPT2(nn.Module):
 
     def __init__(self, layers: int, heads: int, width: int, context: int) -> None:
         super().__init__()
-        self.embedding = nn.Parameter(torch.randn(_VOCABULARY, width) * _DEVIATION)
+        self.embedding = nn.Parameter(torch.randn(VOCABULARY, width) * _DEVIATION)
         self.positions = nn.Parameter(torch.randn(context, width) * _DEVIATION)
         self.blocks = nn.Sequential(*(Block(layers, heads, width) for _ in range(layers)))
         self.norm = nn.LayerNorm(width)

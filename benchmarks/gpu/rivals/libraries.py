@@ -3,12 +3,11 @@
 The libraries are imported here, on demand: most machines lack some, and Unsloth must come before transformers.
 """
 
-from importlib.util import find_spec
 from typing import Any, TypeAlias
 
 import torch
 
-from benchmarks.gpu.rivals.order import FLAT, Order
+from benchmarks.gpu.rivals.order import Order
 
 Library: TypeAlias = Any  # a model or tokeniser of transformers
 
@@ -27,12 +26,13 @@ def load(order: Order, device: torch.device, dtype: torch.dtype) -> tuple[Librar
 
 def recompute_activations(order: Order, model: Library) -> None:
     """Turn gradient checkpointing on."""
+    options = {"use_reentrant": False, "preserve_rng_state": False}  # nothing is drawn, and a graph could not save that
     if order.rival == "unsloth":
         model.for_training(use_gradient_checkpointing=True)
     elif hasattr(model, "activation_checkpointing_enable"):  # its name in newer versions of transformers
-        model.activation_checkpointing_enable()
+        model.activation_checkpointing_enable(options)
     else:
-        model.gradient_checkpointing_enable({"use_reentrant": False})
+        model.gradient_checkpointing_enable(options)
 
 
 def _unsloth(order: Order, dtype: torch.dtype) -> Library:
@@ -54,32 +54,33 @@ def _unsloth(order: Order, dtype: torch.dtype) -> Library:
 
 
 def _transformers(order: Order, device: torch.device, dtype: torch.dtype) -> Library:
-    from transformers import AutoModelForCausalLM
+    from transformers import AttentionInterface, AutoModelForCausalLM
+
+    from benchmarks.gpu.rivals.attention import attend
 
     if order.rival == "liger":
         from liger_kernel.transformers import apply_liger_kernel_to_llama
 
         apply_liger_kernel_to_llama()
-    # without FlashAttention's own package, a flat row gets a dense mask
-    has_flash = FLAT in order.layouts and device.type == "cuda" and find_spec("flash_attn")
+    AttentionInterface.register("offsets", attend)  # transformers makes no mask for a name of ours
     model = AutoModelForCausalLM.from_pretrained(
         order.model,
         dtype=dtype if order.rank else torch.float32,
         device_map=device,
-        attn_implementation="flash_attention_2" if has_flash else "sdpa",
+        attn_implementation="offsets",
     )
-    if order.rival == "compiled":
-        _compile(model)
+    if order.rival in ("compiled", "graphed"):
+        _compile(model, is_dynamic=not order.is_static)
     return _with_adapters(model, order.rank) if order.rank else model
 
 
-def _compile(model: Library) -> None:
+def _compile(model: Library, *, is_dynamic: bool) -> None:
     """Compile the loss, and one layer for all. The whole model would take minutes, and hardly be faster."""
     torch._dynamo.config.recompile_limit = 64
     model.enable_input_require_grads()  # or the first layer would be compiled apart
     for layer in model.model.layers:
-        layer.compile(dynamic=True)
-    model.loss_function = torch.compile(model.loss_function, dynamic=True)
+        layer.compile(dynamic=is_dynamic)
+    model.loss_function = torch.compile(model.loss_function, dynamic=is_dynamic)
 
 
 def _with_adapters(model: Library, rank: int) -> Library:

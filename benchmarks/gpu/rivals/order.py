@@ -8,11 +8,12 @@ from typing import Any
 LIBRARIES = {  # the modules that each rival needs
     "plain": ("transformers", "peft"),
     "compiled": ("transformers", "peft"),
+    "graphed": ("transformers", "peft"),
     "liger": ("transformers", "peft", "liger_kernel"),
     "unsloth": ("unsloth",),
 }
 PADDED = "padded"  # conversations of similar lengths, one in each row
-FLAT = "flat"  # all in one row, with their positions
+FLAT = "flat"  # all in one row, with their positions and offsets
 
 _ORDER = "order.json"
 _FACTS = "facts.jsonl"
@@ -24,6 +25,7 @@ class Order:
 
     rival: str
     is_trial: bool
+    is_static: bool = False  # whether it is compiled for passes of one shape
     model: str  # a folder; empty: GPT-2 from scratch
     gpt2: list[int]  # its layers, heads and width
     data: str

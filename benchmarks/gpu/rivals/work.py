@@ -4,7 +4,7 @@ import math
 import sys
 import time
 import traceback
-from collections.abc import Sequence
+from itertools import islice
 from pathlib import Path
 from statistics import fmean
 
@@ -14,12 +14,12 @@ from benchmarks.gpu.rivals.batches import steps_of, tokens_in
 from benchmarks.gpu.rivals.clock import Clock
 from benchmarks.gpu.rivals.loop import Loop
 from benchmarks.gpu.rivals.order import Order, tell
+from benchmarks.gpu.rivals.replay import WARM_UP_PASSES
+from benchmarks.gpu.steady import STRETCHES, count_steady
 
 _WARMUP = 0.05  # of the tokens
 _LAST_RATE = 0.1  # of the peak
-_STEADY = 0.2  # the share of a job's steps, at its end, that gives its rate
-_UNTIMED_STEPS = 2  # before a measurement
-_LEAST_STEPS = 4  # of a measurement
+_UNTIMED_STEPS = WARM_UP_PASSES + 1  # before a measurement; the last one captures a graph
 _MOST_STEPS = 256
 
 
@@ -30,7 +30,7 @@ def train(order: Order) -> None:
     (layout,) = order.layouts
     clock = Clock(loop.device)
     trained = 0
-    for documents in steps_of(loop.documents, _in_whole_passes(order, order.steps), layout):
+    for documents in loop.steps(order.steps, layout):
         trained += tokens_in(documents)
         loop.step(documents, layout, order.rate * _schedule(trained / order.planned_tokens))
         clock.tick(tokens_in(documents))
@@ -38,7 +38,7 @@ def train(order: Order) -> None:
             clock.wait()
             tell(first_step_at=time.time())
 
-    last = math.ceil(_STEADY * len(clock.tokens))
+    last = count_steady(clock.tokens)
     tell(tokens=trained, speeds=[_speed(loop, layout, round(fmean(clock.tokens[-last:])), clock.steady_rate(last))])
     tell(loss_after=loop.held_out_loss())
     loop.save(Path("export"))
@@ -63,15 +63,19 @@ def try_out(order: Order, began: float) -> None:
         for size in order.steps:
             speeds.append(_measure(loop, layout, size))
             tell(speeds=speeds)
+    tell(done=True)
 
 
 def _warm_up(loop: Loop, layout: str) -> None:
-    """Compile with small steps, which leave room for the others. What fails here is tried again on the idle card."""
-    size = loop.order.small_pass
-    # a batch with a single row is compiled apart, and the timed steps have several
-    short = [each for each in loop.documents if len(each.tokens) <= size / 3]
+    """Compile; with dynamic shapes, small steps leave room for the others. What fails is tried again in its turn."""
+    order = loop.order
+    if order.is_static:
+        steps = islice(loop.steps([order.steps[0]] * _MOST_STEPS, layout), WARM_UP_PASSES)
+    else:  # a batch with a single row is compiled apart, and the timed steps have several
+        short = [each for each in loop.documents if len(each.tokens) <= order.small_pass / 3]
+        steps = steps_of(short or loop.documents, [order.small_pass] * 4, layout)
     try:
-        for documents in steps_of(short or loop.documents, [size] * 4, layout):
+        for documents in steps:
             loop.try_step(documents, layout, rate=0.0)
     except RuntimeError:  # such as a lack of memory while compiling
         traceback.print_exc()
@@ -79,21 +83,19 @@ def _warm_up(loop: Loop, layout: str) -> None:
 
 def _measure(loop: Loop, layout: str, size: int) -> dict[str, object]:
     order = loop.order
-    if order.model:
-        loop.most_tokens = math.inf
     if loop.device.type == "cuda":
         torch.cuda.empty_cache()
         torch.cuda.reset_peak_memory_stats()
-    steps = steps_of(loop.documents, _in_whole_passes(order, [size] * _MOST_STEPS), layout)
-    for _ in range(_UNTIMED_STEPS):
-        loop.step(next(steps), layout, order.rate * _LAST_RATE)
+    steps = loop.steps([size] * _MOST_STEPS, layout)
+    for documents in islice(steps, _UNTIMED_STEPS):
+        loop.step(documents, layout, order.rate * _LAST_RATE)
 
     clock = Clock(loop.device)
     end = time.monotonic() + order.timed_seconds
     for documents in steps:
         loop.step(documents, layout, order.rate * _LAST_RATE)
         clock.tick(tokens_in(documents))
-        if len(clock.tokens) >= _LEAST_STEPS and time.monotonic() > end:
+        if len(clock.tokens) >= STRETCHES and time.monotonic() > end:
             break
     return _speed(loop, layout, size, clock.steady_rate(len(clock.tokens)))
 
@@ -104,26 +106,20 @@ def _speed(loop: Loop, layout: str, step: int, rate: float) -> dict[str, object]
         "tokens_per_second": rate,
         "step": step,
         "layout": layout,
-        "passes": max(1, math.ceil(step / loop.most_tokens)),
+        "passes": max(1, (round if loop.order.is_static else math.ceil)(step / loop.most_tokens)),
+        "stage": _stage(loop.order),
+        "replayed": 1.0 if loop.replay else 0.0,
         "recomputes": loop.recomputes,
         "allocated_gb": torch.cuda.max_memory_allocated() / 1e9 if loop.device.type == "cuda" else None,
     }
 
 
+def _stage(order: Order) -> str:
+    if order.is_static:
+        return "compiled, static"
+    return "compiled, dynamic" if order.rival == "compiled" else "eager"
+
+
 def _schedule(done: float) -> float:
     """Return the share of the peak rate: it rises, stays level until half of the run is `done`, and then falls."""
     return min(done / _WARMUP, 1.0, _LAST_RATE + (1 - _LAST_RATE) * 2 * max(0.0, 1 - done))
-
-
-def _in_whole_passes(order: Order, sizes: Sequence[int]) -> list[int]:
-    """Round the steps of pretraining, with the same sum: its model is compiled for one shape."""
-    if order.model:
-        return list(sizes)
-    rounded = []
-    owed = 0
-    for size in sizes:
-        owed += size
-        if whole := round(owed / order.small_pass) * order.small_pass:
-            rounded.append(whole)
-            owed -= whole
-    return rounded

@@ -11,6 +11,7 @@ def install(*, is_rival):
     import safetensors.torch
     import torch
     from tests.gpu import second_device
+    from tests.gpu.everywhere import flash_attention
     from tests.support.trials import decide_trials
 
     second_device.install(capabilities=[(8, 0)], memory=24 << 30)
@@ -33,12 +34,14 @@ def install(*, is_rival):
     def save_file(tensors, *arguments, original=safetensors.torch.save_file, **options):
         original({name: tensor.cpu() for name, tensor in tensors.items()}, *arguments, **options)
 
+    flash_attention.install()
     second_device._factory("normal")
     safetensors.torch.save_file = save_file
     safetensors.torch.storage_ptr = id
     torch.accelerator.is_available = lambda: False  # so torchft takes no streams
     torch.__future__.set_swap_module_params_on_conversion(True)  # keeps tied weights tied
     torch.cuda.Event = TimingEvent
+    torch.cuda.current_stream = torch.cuda.Stream  # which can wait for another
     torch.cuda.max_memory_allocated = lambda _device=None: second_device.state.peak
     torch.cuda.reset_peak_memory_stats = lambda _device=None: None
     torch.cuda.is_bf16_supported = lambda including_emulation=True: True
