@@ -5,6 +5,7 @@ Each expected value is one that the release itself wrote. test_accounts.py has t
 
 import asyncio
 import json
+import math
 import shutil
 import sqlite3
 import urllib.request
@@ -22,17 +23,19 @@ from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource, Privacy
 from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.miner.site.privacy_account import account_file, statement
+from fedgpt2.miner.site.privacy_account import Account, account_file, statement
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.migration.in_place import upgrade
+from fedgpt2.training.privacy.accounting import cost_of
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import start_server, wait_until
 from tests.model.families.conftest import examined_here  # noqa: F401
-from tests.released import make_ninth, make_tenth
+from tests.released import make_eleventh, make_ninth, make_tenth
 from tests.released.archives import (
     ARCHIVES,
     EIGHTH_ROUNDS,
+    ELEVENTH_ROUNDS,
     FIFTH_ROUNDS,
     GEMMA_FLAGS,
     HONEST,
@@ -48,14 +51,16 @@ from tests.support.waiting import TIMEOUT
 from tests.world.machines import play
 from tests.world.test_sites import said
 
-OF_THE_WORLD = [*NINTH_ROUNDS, *TENTH_ROUNDS]
-RECORDED = [*ARCHIVES, *FIFTH_ROUNDS, *SIXTH_ROUNDS, *SEVENTH_ROUNDS, *EIGHTH_ROUNDS, *OF_THE_WORLD]
+IN_TODAYS_FORMAT = TENTH_ROUNDS | ELEVENTH_ROUNDS
+OF_THE_WORLD = [*NINTH_ROUNDS, *TENTH_ROUNDS, *make_eleventh.STARTS]
+RECORDED = [*ARCHIVES, *FIFTH_ROUNDS, *SIXTH_ROUNDS, *SEVENTH_ROUNDS, *EIGHTH_ROUNDS, *NINTH_ROUNDS, *IN_TODAYS_FORMAT]
 """The runs beside which the archive has their release's ranking and export."""
 
 ALL = [*RECORDED, *GEMMA_FLAGS, "wrapped", "host", "run", "project/whole", "project/adapted"]
 BY_TRAIN = {"trained", "llama", "direct", "lora", "chats", "joined", "invited", "complete", "overfitted", "interrupted"}
 ON_SAMPLE = {"default", "wan", "third", "planned", "leader", "follower"}
 GONE_KEYS = {"tau", "power", "clean_rounds"}  # of the ranking's settings before 0.8; the entries keep them
+PROTECTED_IN_0_9 = DataSource(make_eleventh.HOSTS_ROWS), DataSource(make_eleventh.VISITS, person=make_eleventh.PERSON)
 
 pytestmark = pytest.mark.usefixtures("examined_here")
 
@@ -101,7 +106,7 @@ def like(now, then):
 def files_of(folder):
     """Path -> time of the last change and content of everything in a folder."""
     paths = [Path(folder), *Path(folder).rglob("*")]
-    if folder in TENTH_ROUNDS:  # its ledger is read in place, and SQLite notes each reader in this index
+    if folder in IN_TODAYS_FORMAT:  # its ledger is read in place, and SQLite notes each reader in this index
         paths.remove(Path(folder, "ledger.sqlite-shm"))
     return {path: (path.stat().st_mtime_ns, path.is_file() and path.read_bytes()) for path in paths}
 
@@ -153,7 +158,7 @@ def test_its_records_ranking_and_export_are_those_of_its_release(name, capsys):
     if name != "first":  # its entries have another form
         stored = entries_of(name)
         for entry in stored:
-            if name in TENTH_ROUNDS:  # since then, a sample lies beside the ledger
+            if name in IN_TODAYS_FORMAT:  # since then, a sample lies beside the ledger
                 entry["sample"] = read(f"{name}/rounds.jsonl")[entry["round"] - 1]["sample"]
                 continue
             for key in GONE_KEYS:
@@ -174,6 +179,8 @@ def test_its_records_ranking_and_export_are_those_of_its_release(name, capsys):
     weights = load_file("model/model.safetensors")
     if Path(f"{name}.export.safetensors").exists():
         tolerance = 1e-6 if fedgpt2.open_run(name).shape.lora else 0  # merging multiplies matrices
+        if name == "persons":  # its noise has made some weights as large as 16, where fp32 has steps of 2e-6
+            tolerance = 1e-5
         torch.testing.assert_close(weights, load_file(f"{name}.export.safetensors"), rtol=0, atol=tolerance)
     else:
         (saved,) = Path(name, "checkpoints").iterdir()
@@ -231,7 +238,7 @@ def tensors_of(name):
     return {(file.relative_to(name), key): each for file in files for key, each in load_file(file).items()}
 
 
-@runs([each for each in ALL if each not in TENTH_ROUNDS])  # those have today's format
+@runs([each for each in ALL if each not in IN_TODAYS_FORMAT])
 def test_the_migration_keeps_the_weights_the_optimizer_and_the_chain(name):
     before = {key: each.clone() for key, each in tensors_of(name).items()}
     entries, head = entries_of(name), fedgpt2.open_run(name).head
@@ -331,26 +338,28 @@ def test_a_run_of_the_test_world_goes_on_with_its_sites_friends_or_subnet(federa
 
 
 @pytest.fixture
-def tenth(name, monkeypatch, short_samples):
-    """The name of a run of 56715e7, with the variables under which it was made."""
+def as_made(name, monkeypatch, short_samples):
+    """The name of a run of 56715e7 or 63be489, with the variables under which it was made."""
     for variable, value in make_tenth.environment().items():
         monkeypatch.setenv(variable, value)
     return name
 
 
 @needs_world
-@runs(["open", "uneven", "helped"])
-def test_a_run_of_0_8_goes_on_with_its_sequences_sites_or_friend(federation, tenth):
-    then, done = read(f"{tenth}.resumed.jsonl"), TENTH_ROUNDS[tenth]
-    play(partial(make_ninth.go_on, make_tenth.STARTS[tenth]), ".", log=print)
+@runs(["open", "uneven", "helped", "alone", "tabled", "mined"])
+def test_a_run_of_0_8_or_0_9_goes_on_with_its_sequences_sites_or_miners(federation, as_made):
+    then, done = read(f"{as_made}.resumed.jsonl"), IN_TODAYS_FORMAT[as_made]
+    start = (make_tenth.STARTS | make_eleventh.STARTS)[as_made]
+    play(partial(make_ninth.go_on, start), ".", log=print)
 
-    rows = federation.rows(tenth)
+    rows = federation.rows(as_made)
     assert rows[done]["parent"] == then[done]["parent"]
     assert rows[-1]["model"] != rows[done]["parent"]
     took_part = [{miner["hotkey"] for row in each[done:] for miner in row["miners"]} for each in (rows, then)]
     assert took_part[0] == took_part[1]
-    if tenth != "helped":  # whose steps depend on measured speeds
-        now, wanted = (each[done : done + make_ninth.MORE] for each in (rows, then))
+    if as_made not in ("helped", "mined"):  # whose steps depend on measured speeds
+        more = 2 if as_made == "tabled" else make_ninth.MORE  # it soon amplifies another processor's rounding
+        now, wanted = (each[done : done + more] for each in (rows, then))
         assert [row["tokens"] for row in now] == [row["tokens"] for row in wanted]
         assert [row["train_loss"] for row in now] == pytest.approx([row["train_loss"] for row in wanted], abs=1e-4)
 
@@ -363,36 +372,93 @@ def spent_in(file):
 
 @needs_world
 @runs(["protected"])
-def test_a_protected_run_ends_with_the_noise_and_the_spent_budgets_of_its_release(federation, tenth):
+def test_a_protected_run_ends_with_the_noise_and_the_spent_budgets_of_its_release(federation, as_made):
     before = spent_in(account_file())
     play(make_tenth.finish_protected, ".", log=print)
 
-    assert len(federation.rows(tenth)) == len(read("protected.resumed.jsonl"))
+    assert len(federation.rows(as_made)) == len(read("protected.resumed.jsonl"))
     spent = spent_in(account_file())
     assert sum(spent.values()) == pytest.approx(sum(spent_in("protected.finished.sqlite").values()))
     assert sum(spent.values()) > sum(before.values()) > 0
-    for file in make_tenth.SITE_FILES[tenth].values():
+    for file in make_tenth.SITE_FILES[as_made].values():
         said_of_it = statement(read_units(DataSource(file)), Privacy(str(make_tenth.EPSILON)))
         assert "next to nothing" in said_of_it
 
     # Another processor's rounding grows tenfold in each round, so only the first new gradient can be compared. But a
     # step without rows is nothing but noise, which is the same everywhere.
-    records = federation.rows(tenth), read("protected.resumed.jsonl")
+    records = federation.rows(as_made), read("protected.resumed.jsonl")
     found, wanted = ({row["round"]: row["norm"] for row in rows} for rows in records)
     assert found[13] == pytest.approx(wanted[13], rel=2e-3)  # a site's answer has 16 bits
     for empty in (17, 44):
         assert found[empty] == pytest.approx(wanted[empty], rel=1e-5)
 
 
+def stored_in_account(query):
+    with closing(sqlite3.connect(account_file())) as account:
+        return set(account.execute(query))
+
+
+@needs_world
+@runs(["persons"])
+def test_a_protected_run_of_0_9_ends_and_each_row_and_person_pays_once(federation, as_made):
+    then, done = read("persons.resumed.jsonl"), ELEVENTH_ROUNDS[as_made]
+    before, answered = spent_in(account_file()), stored_in_account("SELECT run, step, digest FROM steps")
+    assert max(step for _, step, _ in answered) == done + 1  # the sites must repeat this answer, at no cost
+    play(make_eleventh.finish_persons, ".", log=print)
+
+    rows = federation.rows(as_made)
+    assert fedgpt2.open_run(as_made).finished
+    assert len(rows) == len(then)
+    assert answered < stored_in_account("SELECT run, step, digest FROM steps")
+    assert stored_in_account("SELECT weight, paid FROM members") == {(1.0, 1.0)}
+    spent = spent_in(account_file())
+    assert spent == pytest.approx(spent_in("persons.finished.sqlite"))
+    assert spent.keys() == before.keys()
+    assert sum(spent.values()) > sum(before.values()) > 0
+    for source in PROTECTED_IN_0_9:
+        units = read_units(source).all
+        with closing(Account(account_file(), math.inf, units)) as account:
+            costs = account.spent(units)
+        trained = [costs[unit.key] for unit in units if not unit.is_held_out]
+        assert len(trained) > 30
+        assert trained == pytest.approx([cost_of(make_tenth.EPSILON)] * len(trained))
+
+    # as above, only the repeated answer and the first new one are the same on every processor
+    found, wanted = ([row["norm"] for row in each[done : done + 2]] for each in (rows, then))
+    assert found == pytest.approx(wanted, rel=2e-3)
+
+
+@runs(["persons"])
+def test_a_site_finds_what_its_rows_or_persons_have_spent_in_an_unfinished_run_of_0_9(as_made):
+    for source in PROTECTED_IN_0_9:
+        assert "have spent up to ε = 302.4" in statement(read_units(source), Privacy(str(make_tenth.EPSILON)))
+
+
+@runs(["speculated"])
+def test_a_run_whose_miners_began_before_their_orders_keeps_their_times_and_its_open_plan(federation, name):
+    done = ELEVENTH_ROUNDS[name]
+    claimed = [miner.get("claimed_seconds") for row in federation.rows(name) for miner in row["miners"]]
+    assert all(claimed[-4:])
+    with closing(Ledger(Path(name, "ledger.sqlite"), reading=True)) as ledger:
+        windows = json.loads(ledger.plan(done + 1))["windows"]
+    go_on(federation, name, done + 3)
+
+    rows = federation.rows(name)
+    assert [miner.get("claimed_seconds") for row in rows[:done] for miner in row["miners"]] == claimed
+    seq_len = fedgpt2.open_run(name).shape.window
+    assert {miner["hotkey"]: miner["tokens"] // seq_len for miner in rows[done]["miners"]} == windows
+    assert len(rows) == done + 3
+
+
 @needs_world
 @runs(["protected"])
-def test_a_new_run_finds_the_budgets_that_the_same_rows_have_spent_under_0_8(tenth):
+def test_a_new_run_finds_the_budgets_that_the_same_rows_have_spent_under_0_8(as_made):
     shutil.copy("protected.finished.sqlite", account_file())
     privacy = {"privacy.epsilon": make_tenth.EPSILON}
-    hosts_file, sites_file = make_tenth.SITE_FILES[tenth].values()
+    hosts_file, sites_file = make_tenth.SITE_FILES[as_made].values()
 
     async def scene(world):
-        host = world.machine("again").train(make_tenth.FLAGS[tenth] | privacy | {"data.source": hosts_file})
+        host = world.machine("again").train(make_tenth.FLAGS[as_made] | privacy | {"data.source": hosts_file})
         site = world.machine("again-ward").join(
             host, privacy | {"data.own": sites_file, "base.allow": [make_tenth.BASE]}
         )
