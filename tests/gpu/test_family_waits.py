@@ -25,7 +25,7 @@ def test_text_and_conversations_give_the_gradient_of_the_cpu_without_a_wait_in_e
         here = adapted(save_model(Path(folder), family), 0.3)
         second_device.install()
         model = build_network(here.shape, here.weights.to("cuda:1"))
-    model.max_shared = 0  # a tree comes with its own mask
+    model.max_shared = 0  # a pack comes with its own mask
     conversations = packed([[(2, 6), (2, 7)], [(1, 16)], [(8, 4), (2, 3)], [(5, 12)]], 16)
     for kind, batch in {"text": Batch(conversations.tokens), "conversations": conversations}.items():
         _, wanted = gradient_of(Exact(4, "fp32"), here, batch)

@@ -133,12 +133,12 @@ def test_a_run_measures_its_validation_loss_in_one_pass():
 
 
 @isolated
-def test_a_large_pass_of_a_small_model_is_not_divided_into_many_trees():
+def test_a_large_pass_of_a_small_model_is_not_divided_into_many_packs():
     second_device.install()
     batch = packed([[(50, 10)]] * 400, 64)
     batch.tokens[:, :45] = batch.tokens[0, :45]
     shape = structs.replace(SHAPE, n_embd=512, block_size=2048)
     models = (GPT2(shape, FlatState(shape.schema()).to(device)) for device in ("cpu", "cuda"))
     on_cpu, on_card = (DeviceBatch.of(batch, model.device).passes(400, model) for model in models)
-    assert all(each.tree for each in on_cpu)
+    assert all(each.pack for each in on_cpu)
     assert len(on_cpu) > len(on_card) == 1

@@ -1,13 +1,13 @@
 """Passes of fixed shapes have each target once, with exactly its own document before it."""
 
-from itertools import accumulate, pairwise
+from itertools import pairwise
 
 import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.batch import Batch
-from fedgpt2.model.packing import SPARE_ROWS, Census, Layout
+from fedgpt2.model.packing import SPARE_ROWS, Census, Layout, plain_passes
 from tests.support.packed_conversations import conversations, packed
 
 SEQ_LEN = 100
@@ -20,7 +20,7 @@ def layout_for(batch, most):
 
 def predictions(pack):
     """Return what each target of a pass is predicted from, as attention would read it, with the target at the end."""
-    tokens, positions, queries, keys, key_tokens = np.split(pack.inputs, list(accumulate(pack.shape.parts[:-1])))
+    tokens, positions, queries, keys, key_tokens = pack.parts
     assert queries[-1] == pack.shape.tokens
     seen = {}
     for (first, end), (first_key, end_key) in zip(pairwise(queries), pairwise(keys), strict=True):
@@ -44,6 +44,27 @@ def test_each_target_follows_its_own_document(usual, rows, vocabulary, most):
     assert layout.shapes[-1].tokens <= max(most, SEQ_LEN)
 
 
+@given(ROWS, st.sampled_from([2, 3, 257]), st.integers(1, 4), st.integers(0, 400))
+def test_plain_passes_keep_the_order_of_the_targets_and_their_masks_show_what_the_offsets_do(
+    rows, vocabulary, size, most
+):
+    batch = packed(rows, SEQ_LEN, vocabulary)
+    first = 0
+    for count, pack in plain_passes(batch, size, most, 512, on_cuda=False):
+        own = conversations(batch[first : first + count])
+        first += count
+        if pack is None:
+            assert count <= size
+            continue
+        assert pack.shape.tokens <= min(most, size * SEQ_LEN)
+        wanted = [tokens[: end + 1].tolist() for tokens, learnt in own for end in np.flatnonzero(learnt)]
+        assert predictions(pack) == wanted
+        tokens, ends = pack.parts[0], pack.ends
+        masked = [tokens[: place + 1][ends[: place + 1] > place].tolist() for place in pack.places]
+        assert masked == [each[:-1] for each in wanted]
+    assert first == len(batch)
+
+
 def test_text_of_any_number_of_sequences_has_little_padding():
     text = Batch(np.ones((70, 1025), np.uint16))
     layout = layout_for(text, 32 * 1024)
@@ -64,7 +85,7 @@ def test_spare_keys_are_spread_evenly_over_the_places_after_the_tokens():
     batch = packed([[(90, 5)]] * 40, SEQ_LEN)
     batch.tokens[:, :85] = batch.tokens[0, :85]
     (pack,) = layout_for(batch, batch.n_tokens).packs(batch)
-    *_, keys, key_tokens = np.split(pack.inputs, list(accumulate(pack.shape.parts[:-1])))
+    *_, keys, key_tokens = pack.parts
     counts = np.bincount(key_tokens[keys[-1] :] - pack.shape.tokens)
     assert len(counts) == SPARE_ROWS
     assert counts.max() - counts.min() <= 1

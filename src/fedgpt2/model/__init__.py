@@ -23,6 +23,7 @@ Its loss:
 
     loss                  the next-token loss of a batch, and its gradient
     device_batch          a batch on the device, divided into passes
+    packing               documents end to end, with common beginnings only once
     output_head           logits and their loss, a chunk at a time
     gradient_factors      the gradients of single tokens
     precision_check       whether 16 bits are exact enough for a model
@@ -30,8 +31,7 @@ Its loss:
 
 The fast step of a GPU:
 
-    packing               documents end to end, in passes of fixed shapes
-    varlen_attention      attention within each of these documents
+    varlen_attention      attention within each document of a pack
     compiling             `torch.compile` for a block and the softmax
     cuda_graphs           record kernels, and launch them with one call
 

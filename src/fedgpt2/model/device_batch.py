@@ -17,29 +17,21 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from jaxtyping import Bool, Int, Shaped
-from numpy.typing import NDArray
 from torch import Tensor
 
 from fedgpt2.batch import Batch
 from fedgpt2.model.network import Network
-from fedgpt2.model.packing import common_length
+from fedgpt2.model.packing import plain_passes
 from fedgpt2.system.storage.pinned import host_buffer
 
-_WORTH = 0.8  # a tree must cost less than this part of its sequences
-_ATTENTION_WIDTHS = 4  # attention over so many times a model's width of keys costs about as much as its matrices
-_MAX_GROWTH = 8  # a tree has at most so many times the sequences of a usual pass
-_MAX_TREE = 2048  # tokens; attention computes all their pairs
-_LAUNCH_VALUES = 6e9  # tokens times the squared width, below which a pass on CUDA takes the time of its launches
-_TREE_STEP = 32  # sizes are multiples of it, because a CPU prepares its kernels for each size
 
-
-class Tree(NamedTuple):
-    """Documents as one sequence of n tokens, in which a common beginning stands once. Each token sees its ancestors."""
+class DevicePack(NamedTuple):
+    """A `packing.Pack` on the device, for attention under a mask."""
 
     tokens: Int[Tensor, "1 n"]
-    positions: Int[Tensor, "1 n"]  # each token's depth
-    ends: Int[Tensor, " n"]  # a token's descendants follow it, up to this place
-    places: Int[Tensor, " m"]  # of the predictions that count, in the order of the batch
+    positions: Int[Tensor, "1 n"]
+    ends: Int[Tensor, " n"]
+    places: Int[Tensor, " m"]
 
     @property
     def visible(self) -> Bool[Tensor, "1 1 n n"]:
@@ -60,7 +52,7 @@ class DeviceBatch:
     def of(batch: Batch, device: torch.device, *, waits: bool = True) -> "DeviceBatch":
         """Copy a batch to `device`, in one transfer.
 
-        With masks, that waits until a tensor is first needed, and takes along the trees of all `passes` made so far.
+        With masks, that waits until a tensor is first needed, and takes along the packs of all `passes` made so far.
         Unless it `waits`, a batch with masks then goes by `upload`.
         """
         if not batch.is_masked:
@@ -90,7 +82,7 @@ class DeviceBatch:
         return None
 
     @property
-    def tree(self) -> Tree | None:
+    def pack(self) -> DevicePack | None:
         """What a model reads in place of the sequences; see `passes`."""
         return None
 
@@ -124,49 +116,14 @@ class DeviceBatch:
         return (self._rows(first, end) for first, end in pairwise(bounds))
 
     def passes(self, size: int, model: Network) -> list["DeviceBatch"]:
-        """Divide the batch into passes of `size` sequences, or into trees of at most as many tokens where that pays.
+        """Divide the batch into passes of `size` sequences, or into packs of at most as many tokens where that pays.
 
-        Conversations with a system message or tools have most of their tokens in common, which a tree has only once.
+        Conversations with a system message or tools have most of their tokens in common, which a pack has only once.
         """
         return list(self.split(size))
 
     def _rows(self, first: int, end: int) -> "DeviceBatch":
         return DeviceBatch(self.tokens[first:end])
-
-
-class Paths:
-    """The documents of a batch with masks, each as far as its last target, in the order of their `Tree`."""
-
-    def __init__(self, batch: Batch) -> None:
-        self._read = batch.tokens[:, :-1].ravel().astype(np.int64)
-        self._targets = np.flatnonzero(batch.loss_mask)
-        firsts = self._targets - batch.positions.ravel()[self._targets]
-        lasts = dict(zip(firsts.tolist(), self._targets.tolist(), strict=True))
-        spans = [slice(first, last + 1) for first, last in lasts.items()]
-        self._spans = sorted(spans, key=lambda span: self._read[span].tobytes())
-        documents = [self._read[span] for span in self._spans]
-        self._common = [0, *(common_length(*pair) for pair in pairwise(documents))][: len(documents)]
-        self.size = sum(map(len, documents)) - sum(self._common)  # tokens of the tree
-
-    def tree(self, limit: int) -> list[NDArray[np.int64]]:
-        """Return the fields of the `Tree`, with padding up to at most `limit` tokens."""
-        size = min(limit, -(-self.size // _TREE_STEP) * _TREE_STEP)
-        tokens = np.full(size, self._read[0])
-        positions = np.zeros(size, np.int64)
-        ends = np.arange(1, size + 1)
-        nodes = np.zeros(len(self._read), np.int64)  # the place in the tree of each token of the batch
-        path = nodes[:0]
-        filled = 0
-        for span, common in zip(self._spans, self._common, strict=True):
-            document = self._read[span]
-            new = np.arange(filled, filled + len(document) - common)
-            filled += len(new)
-            path = np.concatenate([path[:common], new])
-            tokens[new] = document[common:]
-            positions[path] = np.arange(len(path))
-            ends[path] = filled
-            nodes[span] = path
-        return [tokens[None], positions[None], ends, nodes[self._targets]]
 
 
 _Parcel = Callable[[], list[Tensor]]  # returns some arrays of a `_Transfer`, on its device
@@ -209,7 +166,7 @@ class _MaskedBatch(DeviceBatch):
     width: int  # their `seq_len`; `on_host` has less if it lacks the longest of them
     first_row: int = 0  # among these
     first_target: int = 0
-    own_tree: _Parcel | None = None
+    own_pack: _Parcel | None = None
 
     @classmethod
     def on(cls, batch: Batch, transfer: _Transfer) -> "_MaskedBatch":
@@ -237,35 +194,22 @@ class _MaskedBatch(DeviceBatch):
         return places - self.first_row * self.seq_len if self.first_row else places
 
     @property
-    def tree(self) -> Tree | None:
-        return Tree(*self.own_tree()) if self.own_tree else None
+    def pack(self) -> DevicePack | None:
+        return DevicePack(*self.own_pack()) if self.own_pack else None
 
     def passes(self, size: int, model: Network) -> list[DeviceBatch]:
         if self.on_host.usual_len < self.seq_len:
             return self._uneven_passes(size, model)
-        limit = min(size * self.seq_len, model.max_shared, _MAX_TREE)
-        if not limit or Paths(self.on_host).size > _WORTH * self.on_host.n_tokens:
-            return list(self.split(size))
-
-        def cost(tokens: int, length: int) -> float:
-            return tokens * (1 + length / (_ATTENTION_WIDTHS * model.shape.n_embd))
-
-        # A large pass would give way to many trees, and a card may spend longer on their launches than they save.
-        is_large = model.device.type == "cuda" and size * self.seq_len > _MAX_TREE
-        least = _LAUNCH_VALUES / model.shape.n_embd**2 if is_large else 0.0
         passes: list[DeviceBatch] = []
         first = 0
-        while first < len(self):
-            count = min(_MAX_GROWTH * size, len(self) - first)
-            while (paths := Paths(self.on_host[first : first + count])).size > limit and count > 1:
-                count = (count + 1) // 2
-            usual = cost(count * self.seq_len, self.seq_len)
-            usual = max(usual, least * count / size)
-            if 0 < paths.size <= limit and max(least, cost(paths.size, paths.size)) < _WORTH * usual:
-                passes.append(replace(self._rows(first, first + count), own_tree=self.transfer.add(paths.tree(limit))))
-            else:
-                passes.append(self._rows(first, min(first + size, len(self))))
-            first += len(passes[-1])
+        on_cuda = model.device.type == "cuda"
+        for count, pack in plain_passes(self.on_host, size, model.max_shared, model.shape.n_embd, on_cuda=on_cuda):
+            rows = self._rows(first, first + count)
+            if pack:
+                tokens, positions, *_ = pack.parts
+                rows.own_pack = self.transfer.add([tokens[None], positions[None], pack.ends, pack.places])
+            passes.append(rows)
+            first += count
         return passes
 
     def _uneven_passes(self, size: int, model: Network) -> list[DeviceBatch]:

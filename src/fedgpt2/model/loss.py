@@ -29,9 +29,9 @@ def target_states(
 ) -> Tensor:
     """Return the hidden states from which the targets are predicted, as `DeviceBatch.at_targets` arranges them."""
     with arithmetic(model.device, precision):
-        if tree := batch.tree:
-            states: Tensor = model(tree.tokens, check, kernels, tree.positions, tree.visible)
-            return states.index_select(1, tree.places)
+        if pack := batch.pack:
+            states: Tensor = model(pack.tokens, check, kernels, pack.positions, pack.visible)
+            return states.index_select(1, pack.places)
         # Without a second document in any sequence, a GPU needs no mask, and can use FlashAttention.
         positions = batch.positions if batch.is_packed or model.device.type == "cpu" else None
         return batch.at_targets(model(batch.tokens[:, :-1], check, kernels, positions))

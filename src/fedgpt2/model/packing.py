@@ -1,7 +1,11 @@
-"""Lay the documents of a batch end to end, in passes of a few fixed shapes. No torch.
+"""Lay the documents of a batch end to end, in packs. No torch.
 
 A document ends with its last target, so the padding of its sequence is dropped. Where it pays, a beginning that
-several documents have in common stands in a pass only once. `varlen_attention.Offsets` is what attention gets.
+several documents have in common stands in a pack only once.
+
+The fast step has packs of the few shapes of a `Layout`, and attends by their `varlen_attention.Offsets`. All other
+passes are those of `plain_passes`. They attend under the mask that follows from the same offsets, which works on every
+device and in every precision, and is no slower on a CPU.
 
 Letters in shapes: n tokens of a pass, d its documents, s their keys, m targets.
 """
@@ -28,6 +32,14 @@ _MARGIN = 1.5  # room for documents and keys beyond the usual number; attention 
 _SPARE_DOCUMENTS = 8
 SPARE_ROWS = 1024  # keys of no document point to so many places after the tokens; a GPU adds to one place in turn
 
+# of `plain_passes`
+_WORTH_A_MASK = 0.8  # a pack must cost less than this part of its sequences
+_ATTENTION_WIDTHS = 4  # attention over so many times a model's width of keys costs about as much as its matrices
+_MOST_GROWTH = 8  # a pack has at most so many times the sequences of a usual pass
+_MOST_MASKED = 2048  # tokens; under a mask, attention computes all their pairs
+_LAUNCH_VALUES = 6e9  # tokens times the squared width, below which a pass on CUDA takes the time of its launches
+_STEP = 32  # sizes are multiples of it, because a CPU prepares its kernels for each size
+
 
 class Document(NamedTuple):
     """What a model reads of one document, and what it must predict."""
@@ -35,6 +47,7 @@ class Document(NamedTuple):
     tokens: Ids
     places: Ids  # of the tokens whose predictions count
     targets: Ids
+    start: int  # its place among the tokens that a model reads of the batch; -1 for padding
 
 
 def documents_of(batch: Batch) -> list[Document]:
@@ -46,12 +59,14 @@ def documents_of(batch: Batch) -> list[Document]:
     starts = places - positions
     bounds = [*np.flatnonzero(np.diff(starts, prepend=-1)).tolist(), len(places)]
     return [
-        Document(read[starts[first] : places[end - 1] + 1], positions[first:end], targets[first:end])
+        Document(
+            read[starts[first] : places[end - 1] + 1], positions[first:end], targets[first:end], int(starts[first])
+        )
         for first, end in pairwise(bounds)
     ]
 
 
-def common_length(first: Ids, second: Ids) -> int:
+def _common_length(first: Ids, second: Ids) -> int:
     """Return the number of tokens with which two documents begin alike."""
     length = min(len(first), len(second))
     differences = np.flatnonzero(first[:length] != second[:length])
@@ -61,7 +76,7 @@ def common_length(first: Ids, second: Ids) -> int:
 def _sorted(documents: Sequence[Document]) -> tuple[list[Document], list[int]]:
     """Return the documents in an order in which equal beginnings meet, and what each shares with the one before."""
     ordered = sorted(documents, key=lambda each: each.tokens.tobytes())
-    common = [common_length(first.tokens, second.tokens) for first, second in pairwise(ordered)]
+    common = [_common_length(first.tokens, second.tokens) for first, second in pairwise(ordered)]
     return ordered, [0, *common][: len(ordered)]
 
 
@@ -102,8 +117,21 @@ class Pack(NamedTuple):
 
     shape: PassShape
     inputs: Ids  # joined: tokens, positions, and the first three fields of `Offsets`
-    places: Ids  # [m]: the tokens whose predictions count
+    places: Ids  # [m]: the tokens whose predictions count, in the order of the batch
     targets: Ids  # [m]
+
+    @property
+    def parts(self) -> list[Ids]:
+        """The five parts of `inputs`, as views."""
+        return np.split(self.inputs, list(accumulate(self.shape.parts[:-1])))
+
+    @property
+    def ends(self) -> Ids:
+        """The offsets in the form for a mask, [n]: each token is a key of the queries from itself up to this place."""
+        *_, queries, keys, key_tokens = self.parts
+        ends = np.zeros(self.shape.tokens, np.int64)
+        np.maximum.at(ends, key_tokens[: keys[-1]], np.repeat(queries[1:], np.diff(keys)))
+        return ends
 
 
 @dataclass(frozen=True)
@@ -175,6 +203,45 @@ class Layout:
         return best
 
 
+def plain_passes(batch: Batch, size: int, most: int, width: int, *, on_cuda: bool) -> Iterator[tuple[int, Pack | None]]:
+    """Divide a batch with masks into passes of successive sequences. Yield the number of each, and its pack if any.
+
+    A pass has `size` sequences as they are. Where that pays, it is a pack of at most as many tokens instead, whose
+    shape is its own. `most`: the most tokens that the model takes under one mask. `width`: the model's.
+    """
+    limit = min(size * batch.seq_len, most, _MOST_MASKED)
+    if not limit or Census().add(batch).unshared > _WORTH_A_MASK * batch.n_tokens:
+        yield from ((min(size, len(batch) - first), None) for first in range(0, len(batch), size))
+        return
+
+    def cost(tokens: int, length: int) -> float:
+        return tokens * (1 + length / (_ATTENTION_WIDTHS * width))
+
+    # A large pass would give way to many packs, and a card may spend longer on their launches than they save.
+    least = _LAUNCH_VALUES / width**2 if on_cuda and size * batch.seq_len > _MOST_MASKED else 0.0
+    first = 0
+    while first < len(batch):
+        count = min(_MOST_GROWTH * size, len(batch) - first)
+        while (tokens := Census().add(batch[first : first + count]).unshared) > limit and count > 1:
+            count = (count + 1) // 2
+        usual = max(cost(count * batch.seq_len, batch.seq_len), least * count / size)
+        if 0 < tokens <= limit and max(least, cost(tokens, tokens)) < _WORTH_A_MASK * usual:
+            yield count, _whole(batch[first : first + count], min(limit, math.ceil(tokens / _STEP) * _STEP))
+        else:
+            count = min(size, len(batch) - first)
+            yield count, None
+        first += count
+
+
+def _whole(batch: Batch, tokens: int) -> Pack:
+    """Return all documents of a batch as one pass of so many `tokens`, without spare documents or keys."""
+    documents, common = _sorted(documents_of(batch))
+    keys = tokens + sum(common)
+    padding = keys - sum(len(each.tokens) for each in documents)
+    shape = PassShape(tokens, len(documents) + math.ceil(padding / batch.seq_len), keys, batch.seq_len)
+    return _pack(shape, documents, common)
+
+
 def _pack(shape: PassShape, documents: Sequence[Document], common: Sequence[int]) -> Pack:
     inputs = np.zeros(sum(shape.parts), np.int64)
     tokens, positions, query_ends, key_ends, key_tokens = np.split(inputs, list(accumulate(shape.parts[:-1])))
@@ -183,11 +250,11 @@ def _pack(shape: PassShape, documents: Sequence[Document], common: Sequence[int]
     rest = shape.tokens - sum(len(each.tokens) for each in documents) + sum(common)
     nothing = np.zeros(0, np.int64)
     padding = [
-        Document(np.zeros(min(shape.longest, rest - first), np.int64), nothing, nothing)
+        Document(np.zeros(min(shape.longest, rest - first), np.int64), nothing, nothing, -1)
         for first in range(0, rest, shape.longest)
     ]
 
-    places = []
+    places = {}  # by the start of their document
     path = nothing  # the tokens of the pass that stand for those of a document
     filled = keys = 0
     for number, (document, shared) in enumerate(
@@ -198,9 +265,11 @@ def _pack(shape: PassShape, documents: Sequence[Document], common: Sequence[int]
         tokens[own] = document.tokens[shared:]
         positions[own] = np.arange(shared, length)
         path = np.concatenate([path[:shared], np.arange(own.start, own.stop)])
-        places.append(path[document.places])
+        places[document.start] = path[document.places]
         key_tokens[keys : keys + length] = path
         filled = query_ends[number + 1 :] = own.stop
         keys = key_ends[number + 1 :] = keys + length
     key_tokens[keys:] = shape.tokens + np.arange(shape.keys - keys) % SPARE_ROWS
-    return Pack(shape, inputs, np.concatenate(places), np.concatenate([each.targets for each in documents]))
+    in_order = sorted(documents, key=lambda each: each.start)
+    in_pass = np.concatenate([places[each.start] for each in in_order])
+    return Pack(shape, inputs, in_pass, np.concatenate([each.targets for each in in_order]))

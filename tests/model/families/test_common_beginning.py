@@ -60,8 +60,8 @@ def gradient(network, batch):
     return Exact(2, "fp32")(network, batch, out=out, stop=threading.Event()).loss, out
 
 
-def has_tree(network, batch):
-    return any(each.tree for each in DeviceBatch.of(batch, network.device).passes(2, network))
+def has_pack(network, batch):
+    return any(each.pack for each in DeviceBatch.of(batch, network.device).passes(2, network))
 
 
 @pytest.mark.parametrize("family", FAMILIES)
@@ -70,7 +70,7 @@ def test_the_gradient_is_that_of_transformers_on_each_conversation_alone(tmp_pat
     network = network_of(folder)
     rows = conversations(0)
     batch = packed(rows)
-    assert has_tree(network, batch)
+    assert has_pack(network, batch)
     loss, ours = gradient(network, batch)
 
     theirs = in_transformers(folder)
@@ -86,7 +86,7 @@ def test_the_gradient_is_that_of_transformers_on_each_conversation_alone(tmp_pat
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_gpt2_has_the_same_gradient_and_losses_without_trees(seed):
+def test_gpt2_has_the_same_gradient_and_losses_without_packs(seed):
     shape = Model("2x2x32x128x200").shape
     network = build_network(shape, random_weights(shape, seed))
     batch = packed(conversations(seed))
@@ -96,17 +96,17 @@ def test_gpt2_has_the_same_gradient_and_losses_without_trees(seed):
         losses = [mean_loss(network, batch, **how), *part_losses(network, batch, part_sizes(batch), **how)]
         return torch.cat([torch.tensor(losses), gradient(network, batch)[1].flat])
 
-    assert has_tree(network, batch)
-    with_trees = results()
+    assert has_pack(network, batch)
+    with_packs = results()
     network.max_shared = 0
-    torch.testing.assert_close(with_trees, results(), atol=1e-5, rtol=1e-4)
+    torch.testing.assert_close(with_packs, results(), atol=1e-5, rtol=1e-4)
 
 
-def test_a_narrow_window_and_different_beginnings_rule_trees_out(tmp_path):
+def test_a_narrow_window_and_different_beginnings_rule_packs_out(tmp_path):
     rows = conversations(0)
-    assert not has_tree(network_of(save_model(tmp_path / "narrow", "mistral")), packed(rows))
+    assert not has_pack(network_of(save_model(tmp_path / "narrow", "mistral")), packed(rows))
     different = [([number + 1] * 20, [False] * 19 + [True]) for number in range(8)]
-    assert not has_tree(network_of(save_model(tmp_path / "wide", "llama", **WIDE)), packed(different))
+    assert not has_pack(network_of(save_model(tmp_path / "wide", "llama", **WIDE)), packed(different))
 
 
 @pytest.mark.parametrize("family", ["gpt2", "llama", "gemma2", "mistral"])
