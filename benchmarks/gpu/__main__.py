@@ -66,7 +66,7 @@ def _parser() -> argparse.ArgumentParser:
     add("--steps", type=count, nargs="+", default=[], help="the tokens in a trial's steps; by default, as in ours")
     add("--layouts", nargs="+", choices=[PADDED, FLAT], default=[PADDED, FLAT], help="the batches that a trial tries")
     add("--timed-seconds", type=positive, default=1.5, help="the length of each measurement in steps 2 and 3")
-    add("--ready-seconds", type=positive, default=240.0, help="the time that a rival has to get ready for a trial")
+    add("--ready-seconds", type=positive, default=240.0, help="a rival's time to get ready, and for its turn")
     add("--json", action="store_true", help="print JSON in place of the table")
     return parser
 

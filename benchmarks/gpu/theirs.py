@@ -15,7 +15,6 @@ from benchmarks.gpu.results import COLD, Result, Speed
 from benchmarks.gpu.rivals.order import FLAT, PADDED, Order, facts_in
 from benchmarks.gpu.rows import Row
 
-_TURN_SECONDS = 30.0  # that a trial may take for each layout and size, beside the timed ones
 _LONGEST = 6 * 3600.0  # seconds of a whole job
 _FRUGAL_FIRST = ("unsloth", "liger", "compiled", "graphed", "plain")  # whoever has had its turn makes room on the card
 
@@ -51,7 +50,7 @@ class Trial:
     steps: Sequence[int]  # tokens; if empty, those of our last steps
     layouts: Sequence[str]  # of conversations
     timed_seconds: float
-    ready_seconds: float  # after which a rival that is still loading or compiling is killed
+    ready_seconds: float  # that a rival has to get ready, and again for each size in its turn
     share_of_card: float  # that the waiting rivals may hold together
 
 
@@ -69,11 +68,10 @@ def try_out(bench: Bench, entries: Sequence[Entry], trial: Trial) -> None:
                     programs.pop(entry).kill()
 
             for entry, program in programs.items():
-                measurements = len(orders[entry].steps) * len(orders[entry].layouts)
+                order = orders[entry]
+                # each size may have to be compiled, with static shapes or after a failed warm-up
+                seconds = len(order.steps) * (trial.ready_seconds + len(order.layouts) * trial.timed_seconds)
                 program.go_on()
-                # with static shapes, each further size is compiled in the turn
-                seconds = measurements * (trial.timed_seconds + _TURN_SECONDS)
-                seconds += entry.is_static * (measurements - 1) * trial.ready_seconds
                 _tells(program, "done", program.seconds + seconds)
                 bench.keep(entry.row, entry.name, _result(program))
                 program.kill()
