@@ -238,12 +238,6 @@ TABLE: Sequence[Default] = (
     ),
     Default({"optimizer.first_batch": 0}, ALWAYS, "0 means that the batch size starts at half of its maximum"),
     Default(
-        {"optimizer.batch_stretch": 4.0},
-        LARGE & _NO_FIRST_BATCH & not_given("optimizer.batch", "optimizer.critical_batch"),
-        "larger batches keep GPUs busy; factors above 4 were not measured",
-    ),
-    Default({"optimizer.batch_stretch": 1.0}, ALWAYS, "the batch size is small, or you have set it"),
-    Default(
         {"optimizer.critical_batch": 48_000},
         LARGE & _NO_FIRST_BATCH & not_given("optimizer.batch"),
         "the critical batch size grows with the tokens trained",

@@ -204,11 +204,6 @@ class Optimizer(Settings):
         least=0,
         suffixes=True,
     )
-    batch_stretch: float = setting(
-        auto(1.0),
-        "maximum factor by which the batch may grow if local GPUs would otherwise sit idle",
-        least=1,
-    )
     warmup_exchanges: int = setting(
         auto(0),
         "under Streaming DiLoCo, the warm-up lasts at least until each weight is exchanged so often",

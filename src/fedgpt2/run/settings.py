@@ -83,8 +83,6 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
     if any(key.startswith("codec.") and stored.get(key) != value for key, value in given.items()):
         changed.add("round.streaming")
     changed.update(*(_FOLLOWING[key] for key in given.keys() & _FOLLOWING))
-    if "optimizer.critical_batch" in changed:
-        changed.add("optimizer.batch_stretch")
     if "optimizer.warmup" in changed:
         changed.add("optimizer.warmup_exchanges")
     if given.get("codec.update", NO_UPDATES) != NO_UPDATES:

@@ -31,7 +31,6 @@ _LATER_SETTINGS: dict[str, dict[str, object]] = {
         "warmup_exchanges": 0,
         "first_batch": 0,
         "critical_batch": 0,
-        "batch_stretch": 1.0,
     },
 }
 """The values with which a run goes on as it began, if its release lacked these settings."""

@@ -35,7 +35,7 @@ _OF_ADAM = ("optimizer.beta2", "optimizer.eps")
 _READING = ("data.column", "data.format", "data.encoding", "data.sheet", "data.roles", "data.revision", "data.person")
 _OF_GROUPS = (  # keys and their beginnings
     *("codec.", "aggregation.", "ranking.", "round.", "limits.", "run.score_windows", "run.check_budget"),
-    *("optimizer.warmup_exchanges", "optimizer.batch_stretch"),
+    "optimizer.warmup_exchanges",
     *("data.max_slots", "data.lease", "data.trial_share", "data.share", "data.span", "data.max_pages"),
 )
 _TITLES = {"muon": "Muon", "muon_whitened": "Muon", "adamw": "AdamW", "sgd": "SGD"}
