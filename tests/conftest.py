@@ -143,6 +143,7 @@ def _own_home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         home = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "home"  # the workers share its caches
         home.mkdir(exist_ok=True)
         patch.setenv("HOME", str(home))
+        patch.setenv("TORCHINDUCTOR_CACHE_DIR", str(home / "torchinductor"))  # it has the trials that have passed
         patch.delenv("XDG_STATE_HOME", raising=False)
         patch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(home / ".cache" / "huggingface" / "assets"))
         yield

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Annotated, Any, Literal, NewType, Protocol
+from typing import Annotated, Any, Literal, NewType, Protocol, get_args
 
 from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
@@ -16,6 +16,7 @@ __all__ = [
     "MOST_NEW_TOKENS",
     "MOST_RANK",
     "MOST_WIDTH",
+    "STAGES",
     "Adapters",
     "AddedToken",
     "Architecture",
@@ -23,6 +24,7 @@ __all__ = [
     "Hotkey",
     "ModelShape",
     "Schema",
+    "Stage",
     "Trust",
     "WorkId",
     "architecture_of",
@@ -33,6 +35,10 @@ Digest = NewType("Digest", str)  # BLAKE3 hash of some bytes, 64 lower-case hex 
 WorkId = NewType("WorkId", str)  # names an order (a validator's request to a miner): SHA-256 of its JSON, in hex
 
 Schema = Mapping[str, tuple[int, ...]]  # tensor name -> shape, in ASCII name order
+
+Stage = Literal["eager", "packed", "compiled"]
+"""How a gradient is computed: kernel by kernel; in the fast step's passes of fixed shapes; with compiled layers too."""
+STAGES: tuple[Stage, ...] = get_args(Stage)
 
 MOST_LAYERS = 1024  # of a model that another machine or a file describes
 MOST_WIDTH = 1 << 20  # its largest width, context length and vocabulary size

@@ -52,7 +52,7 @@ def main(argv):
         _label_rounds()
         evaluation._SAMPLE_TOKENS = 2
         # the process of a trial would not have the emulated GPU
-        decide_trials(graphs="" if gpu.get("fast") else _NO_TRITON, compiled=_NO_TRITON)
+        decide_trials(packed="" if gpu.get("fast") else _NO_TRITON, compiled=_NO_TRITON)
     elif "memory" in gpu:
         _limit_real_memory(gpu["kind"], gpu["memory"])
     if "broken" in gpu:

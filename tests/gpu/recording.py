@@ -30,7 +30,8 @@ def run(func, args, kwargs):
         return func(*args, **kwargs)
     _capture.overwritten += [(each, each.clone()) for each in _written(func, args, kwargs)]
     result = func(*args, **kwargs)
-    _capture.operations.append((func, args, kwargs, result))
+    if _tensors(result) or _written(func, args, kwargs):  # tensors that have only shapes need no replay
+        _capture.operations.append((func, args, kwargs, result))
     return result
 
 
@@ -46,10 +47,9 @@ def _tensors(values):
 
 def _replay(operations):
     for func, args, kwargs, result in operations:
-        if _tensors(result) or _written(func, args, kwargs):
-            for old, new in zip(_tensors(result), _tensors(func(*args, **kwargs)), strict=True):
-                if old.data_ptr() != new.data_ptr():
-                    old.copy_(new)
+        for old, new in zip(_tensors(result), _tensors(func(*args, **kwargs)), strict=True):
+            if old.data_ptr() != new.data_ptr():
+                old.copy_(new)
 
 
 def _claim(graph, stream, pool):
@@ -59,8 +59,11 @@ def _claim(graph, stream, pool):
     _graphs[graph] = stream, pool
 
 
-def install(count, synchronise):
-    """`count` adds to the emulator's counts, and `synchronise` waits for its device."""
+def install(count, synchronise, pooling):
+    """`count` adds to the emulator's counts, `synchronise` waits for its device, `pooling` books a pool's memory."""
+
+    class Pool:
+        pass
 
     class Graph:
         def replay(self):
@@ -75,7 +78,8 @@ def install(count, synchronise):
         count(captures=1)
         _capture = _Capture()
         try:
-            yield
+            with pooling(pool):
+                yield
         finally:
             ended, _capture = _capture, None
             for tensor, values in reversed(ended.overwritten):
@@ -100,6 +104,6 @@ def install(count, synchronise):
             synchronise()
 
     cuda = torch.cuda
-    cuda.CUDAGraph, cuda.graph, cuda.graph_pool_handle = Graph, capture, object
+    cuda.CUDAGraph, cuda.graph, cuda.graph_pool_handle = Graph, capture, Pool
     cuda.Event, cuda.Stream, cuda.stream = Event, Stream, contextlib.nullcontext
     cuda.is_current_stream_capturing = is_capturing

@@ -1,5 +1,6 @@
 """The fast step on an emulated GPU: what it gives, what the host waits for, and which faults its trial finds."""
 
+import gc
 import logging
 import threading
 
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch
 from fedgpt2.config import Gradient, Optimizer
 from fedgpt2.errors import Reason, Refused
+from fedgpt2.model.cuda_graphs import GraphPool, pool_bytes
 from fedgpt2.model.lora.frozen_base import random_base
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.training.algorithms.optimizer_steps import take_steps
@@ -50,7 +52,7 @@ class Training:
     def __init__(self, shape=GPT2, optimizer="muon", *, fast=True, micro_batch=2):
         self.model = build_network(shape, random_weights(shape, 0).to(GPU))
         self.optimizer = FlatOptimizer(Optimizer(optimizer), self.model.weights, shape.spec())
-        self.strategy = Exact(micro_batch, "bf16", FastWay.trusting(shape, "bf16", "graphs") if fast else None)
+        self.strategy = Exact(micro_batch, "bf16", FastWay.trusting("packed") if fast else None)
         self.strategy.say = pytest.fail
         self.gradient = self.model.weights.empty_like()
         self.stop = threading.Event()
@@ -74,8 +76,11 @@ def test_a_growing_batch_has_eight_shapes_and_a_round_one_wait(job):
         training = Training(shape, optimizer, micro_batch=4)
     batches = [batch_of(1 + number // 2, number, masked=masked, length=256) for number in range(12)]
     shapes, add = set(), FastPasses.add
-    FastPasses.add = lambda self, model, pack, **how: shapes.add(pack.shape) or add(self, model, pack, **how)
+    FastPasses.add = lambda self, model, pack, *more, **how: (
+        shapes.add(pack.shape) or add(self, model, pack, *more, **how)
+    )
     list(training.steps(batches * 3))
+    training.strategy.tally.take()
     with second_device.label("round"):
         taken = list(training.steps(batches))
     counts = second_device.counts["round"]
@@ -83,6 +88,7 @@ def test_a_growing_batch_has_eight_shapes_and_a_round_one_wait(job):
     assert (counts["syncs"], counts["captures"]) == (1, 0)
     assert counts["kernels"] < 80 * counts["replays"] / 3
     assert 1 < len(shapes) <= 8
+    assert training.strategy.tally.take() == ("packed", 1.0)
 
 
 @pytest.mark.slow
@@ -134,7 +140,7 @@ def test_a_stop_reports_the_steps_that_were_launched():
 
 @pytest.mark.slow
 @isolated
-def test_an_optimizer_whose_graph_does_not_fit_takes_the_same_steps():
+def test_an_optimizer_whose_graph_does_not_fit_takes_the_same_steps_and_tries_again():
     second_device.install()
     batches = [batch_of(2, seed) for seed in range(4)]
     wanted = list(Training().steps(batches))
@@ -144,7 +150,14 @@ def test_an_optimizer_whose_graph_does_not_fit_takes_the_same_steps():
 
     step_queue.GraphPool = full
     logging.disable()
-    assert list(Training().steps(batches)) == wanted
+    training = Training()
+    assert list(training.steps(batches)) == wanted
+
+    step_queue.GraphPool = GraphPool
+    list(training.steps(batches * 16))
+    with second_device.label("later"):
+        list(training.steps(batches[:1]))
+    assert second_device.counts["later"]["replays"] == 3  # forward, backward and the optimizer
 
 
 @pytest.mark.slow
@@ -179,29 +192,64 @@ def test_the_trial_finds_a_graph_that_keeps_an_old_input(stale):
         torch.Tensor.fill_ = lambda self, value: (
             self if not self.ndim and isinstance(value, float) and self.item() else fill(self, value)
         )
-    graphs, *others = judge(Request(GPT2, "bf16", 32, str(GPU), 1))
-    assert graphs.fault.startswith("it gives") if stale else not graphs.fault
-    assert ["triton" in each.fault for each in others] == ([] if stale else [True])
+    verdict = judge(Request("packed", GPT2, "bf16", 32, str(GPU), 1))
+    assert verdict.fault.startswith("it gives") if stale else not verdict.fault
+    assert not verdict.lacks_room
+    assert "triton" in judge(Request("compiled", GPT2, "bf16", 32, str(GPU), 1)).fault
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])
 @isolated
-def test_the_process_of_the_trial_takes_half_of_the_free_memory(precision):
+def test_the_process_of_the_trial_takes_a_share_of_the_free_memory(precision):
     second_device.install(memory=1_000_000_000)
-    request = Request(replace(GPT2, n_layer=48), precision, 16, str(GPU), 1)
-    assert not next(judge(request)).fault
+    request = Request("packed", replace(GPT2, n_layer=48), precision, 16, str(GPU), 1)
+    assert not judge(request, is_apart=True).fault
     second_device.state.memory = int(1.5 * second_device.state.peak)
-    assert "out of memory" in next(judge(request)).fault
+    verdict = judge(request, is_apart=True)
+    assert "memory" in verdict.fault
+    assert verdict.lacks_room
 
 
 @pytest.mark.slow
 @isolated
-def test_an_old_card_and_fp32_keep_the_plain_way_without_a_trial():
+def test_a_card_that_admits_one_process_has_no_room_for_the_trial():
+    second_device.install()
+    second_device.state.fault = lambda: torch.AcceleratorError(
+        "CUDA error: CUDA-capable device(s) is/are busy or unavailable"
+    )
+    assert judge(Request("packed", GPT2, "bf16", 16, str(GPU), 1), is_apart=True).lacks_room
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("cause", ["a wait", "memory"])
+@isolated
+def test_the_memory_of_an_invalidated_capture_counts_as_held(cause):
+    second_device.install(memory=1 << 20)
+
+    def capture():
+        with GraphPool(GPU).capture():
+            values = torch.ones(1 << 16, device=GPU)
+            return values.sum().item() if cause == "a wait" else values.repeat(8)
+
+    with pytest.raises(RuntimeError):
+        capture()
+    gc.collect()
+    assert pool_bytes(GPU) >= 1 << 18 if cause == "a wait" else pool_bytes(GPU) == 0
+
+
+@pytest.mark.slow
+@isolated
+def test_an_old_card_fp32_and_odd_heads_say_why_they_stay_eager_without_a_trial():
     second_device.install(capabilities=((8, 0), (7, 5)))
-    _, requests = decide_trials(graphs="")
-    for device, precision in (("cuda:1", "auto"), ("cuda:0", "fp32"), ("cuda:0", "bf16")):
-        model = build_network(GPT2, random_weights(GPT2, 0).to(device))
+    _, requests = decide_trials(packed="")
+    said = []
+    cases = [("cuda:1", "auto", GPT2), ("cuda:0", "fp32", GPT2), ("cuda:0", "bf16", GPT2)]
+    for device, precision, shape in [*cases, ("cuda:0", "bf16", replace(GPT2, n_embd=24))]:
+        model = build_network(shape, random_weights(shape, 0).to(device))
         exact = Exact.build(Gradient(precision=precision), model.device)
+        exact.say = said.append
         exact(model, batch_of(2, 0), out=model.weights.empty_like(), stop=threading.Event())
-    assert [(each.device, each.precision) for each in requests] == [("cuda:0", "bf16")]
+    assert {(each.device, each.precision, each.shape) for each in requests} == {("cuda:0", "bf16", GPT2)}
+    assert "12" in said[-1].removeprefix("the fast step is not used: ")
+    assert sum("not used: on a GPU, it needs CUDA with compute capability" in line for line in said) == 2

@@ -63,7 +63,7 @@ def test_the_log_passes_the_check_of_a_validator_in_fp32():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("stage", ["", "graphs", "compiled"])
+@pytest.mark.parametrize("stage", ["", "packed", "compiled"])
 @isolated
 def test_small_gradients_survive(stage):
     """Without the scale, fp16 would have zeros for the blocks, and for tokens whose probability is 1e-9."""
@@ -74,9 +74,7 @@ def test_small_gradients_survive(stage):
     weights.views["wte.weight"][400:, 0] = -14.0
     compiling.compiled_kernels = lambda: Kernels(run_block, softmax_gradient)
     said = []
-    found, wanted = check(
-        Exact(2, "fp16", FastWay.trusting(SHAPE, "fp16", stage) if stage else None, said.append), weights
-    )
+    found, wanted = check(Exact(2, "fp16", FastWay.trusting(stage) if stage else None, said.append), weights)
     assert difference(found, wanted) < 0.1
     rare = [each.views["wte.weight"][400:, 0] for each in (found, wanted)]
     torch.testing.assert_close(*rare, rtol=0.05, atol=0)

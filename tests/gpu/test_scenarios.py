@@ -220,16 +220,18 @@ def test_train_takes_the_fast_step_and_goes_on_from_its_checkpoint(gpus, flags, 
     argv += ["--device", gpus.first, "--run.dir", run, "--validator.port", 0, "--optimizer.batch", 64]
     argv += ["--run.patience", 0, "--checkpoint.every", 5, "--gradient.precision", "bf16"]
     training = gpus.start("train", argv, fast=True)
-    assert training.wait_for("torch.compile is", 600).endswith("is used" if REAL else "(emulated)")
+    assert ("is used" if REAL else "(emulated)") in training.wait_for("torch.compile is", 600)
     later = len(gpus.rows()) + 12
     wait_until(lambda: len(gpus.rows()) >= later, "further rounds", [training])
     training.kill()
     assert training.lines("the fast step is used")
     assert not training.lines("no longer used")
+    assert (gpus.rows()[-1]["stage"], gpus.rows()[-1]["replayed"]) == ("compiled" if REAL else "packed", 1.0)
 
     rounds = len(gpus.rows()) + 3
     gpus.command(*argv, "--rounds", rounds, fast=True)
     assert [row["round"] for row in gpus.rows()] == [*range(1, rounds + 1)]
+    assert [row["stage"] for row in gpus.rows()[-3:]] == ["compiled" if REAL else "packed"] * 3
     assert gpus.rows()[-1]["val_loss"] < gpus.rows()[0]["initial_val_loss"] - 0.05
     monkeypatch.chdir(gpus.folder)  # adapters name their base by its path from there
     assert AutoModelForCausalLM.from_pretrained(run / "export").config.model_type == "llama"
@@ -244,7 +246,7 @@ def test_miners_with_and_without_the_fast_step_pass_their_checks_and_get_equal_p
         for number, setting in enumerate(("auto", "off"))
     ]
     validator = gpus.validator(miners, rounds=10**6)
-    assert miners[0].wait_for("torch.compile is", 600).endswith("is used" if REAL else "(emulated)")
+    assert ("is used" if REAL else "(emulated)") in miners[0].wait_for("torch.compile is", 600)
     later = len(gpus.rows()) + 6
     wait_until(lambda: len(gpus.rows()) >= later, "further rounds", [validator])
     validator.interrupt()

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fedgpt2.batch import Batch
-from fedgpt2.model.packing import SPARE_ROWS, Census, Layout, plain_passes
+from fedgpt2.model.packing import SPARE_ROWS, Census, Layout, eager_passes
 from tests.support.packed_conversations import conversations, packed
 
 SEQ_LEN = 100
@@ -45,12 +45,12 @@ def test_each_target_follows_its_own_document(usual, rows, vocabulary, most):
 
 
 @given(ROWS, st.sampled_from([2, 3, 257]), st.integers(1, 4), st.integers(0, 400))
-def test_plain_passes_keep_the_order_of_the_targets_and_their_masks_show_what_the_offsets_do(
+def test_eager_passes_keep_the_order_of_the_targets_and_their_masks_show_what_the_offsets_do(
     rows, vocabulary, size, most
 ):
     batch = packed(rows, SEQ_LEN, vocabulary)
     first = 0
-    for count, pack in plain_passes(batch, size, most, 512, on_cuda=False):
+    for count, pack in eager_passes(batch, size, most, 512, on_cuda=False):
         own = conversations(batch[first : first + count])
         first += count
         if pack is None:

@@ -6,8 +6,9 @@ device always computes in this process, which holds the base.
 
 import asyncio
 import tempfile
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -36,6 +37,8 @@ from fedgpt2.reporting.observe.observer import OwnLoss
 from fedgpt2.run.own_losses import store_own_loss
 from fedgpt2.system.launch.process_group import ProcessGroup
 from fedgpt2.training.gradient.distributed import Distributed
+from fedgpt2.training.gradient.exact import Exact
+from fedgpt2.training.gradient.fast_way_trial import Trial
 from fedgpt2.training.gradient.process_group import LocalRank, connected_locally
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.types import Hotkey
@@ -44,6 +47,7 @@ from fedgpt2.validator.mode import OwnDevice
 from fedgpt2.validator.step.device_memory import leaving
 
 _POLL_SECONDS = 0.2  # between two looks at a miner that starts
+_COMPILING_SECONDS = 600.0  # after which a trial is given up at the end of a run
 
 
 class LocalMachine:
@@ -72,10 +76,29 @@ class LocalMachine:
         self._children: ProcessGroup | None = None  # while they are needed
         self._thread: MinerThread | None = None
         self._is_starting = False  # the run then goes on alone if the miner fails
+        self._trials: list[Trial] = []  # of the fast way, that have outlasted the direct rounds
 
     def ended(self) -> list[str]:
         """Return the last words of each process that has ended although it is needed."""
         return [] if self._is_starting else self._last_words()
+
+    @property
+    def is_compiling(self) -> bool:
+        """Whether a trial of the fast way has outlasted the direct rounds."""
+        return any(each.verdict() is None for each in self._trials)
+
+    def finish_trials(self, notice: Callable[[str], None]) -> None:
+        """Let the trials of a run that is over fill torch's cache, so that the next run starts compiled. Blocking.
+
+        Unless the user has asked for compiling, the wait is no longer than the trials have run so far.
+        """
+        trials, self._trials = self._trials, []
+        ran = time.monotonic() - trials[0].began
+        end = time.monotonic() + (_COMPILING_SECONDS if self._miner.gradient.compile == "on" else ran)
+        with suppress(KeyboardInterrupt):
+            notice("the model is saved; compiling goes on for the next run of it, and Ctrl-C skips that")
+            for trial in trials:
+                trial.wait(end - time.monotonic())
 
     def review(self, run: RunTerms) -> None:
         """See `OwnMachine`."""
@@ -126,6 +149,7 @@ class LocalMachine:
     @asynccontextmanager
     async def mining(self, config: ValidatorConfig, validator: Hotkey) -> AsyncIterator[torch.device]:
         """See `OwnMachine`."""
+        self._trials = []  # the miner has its own
         device = resolve(self._miner.device)
         miner = replace(self._miner, axon=replace(self._miner.axon, validators=(validator,)))
         with ExitStack() as shares:
@@ -185,9 +209,13 @@ class LocalMachine:
         miner = self._miner
         device = resolve(miner.device)
         strategy = build(miner.gradient, device, say=self._notice, least_cosine=UNCHECKED)
+        exact = strategy if isinstance(strategy, Exact) else None
         hotkey = Signer(open_hotkey(miner.wallet, create=True, notice=lambda _line: None)).hotkey
         with closing(OrderJournal(Path(miner.run.dir, hotkey))) as journal, connected_locally(device, rank) as others:
             if others is not None:
                 # one pass on one device takes less time than sending weights and gradients to the others
                 strategy = Distributed(strategy, others, alone=miner.gradient.micro_batch)
-            yield OwnDevice(ConnectedMiner(hotkey, self.axon), strategy, journal.keep_receipt)
+            yield OwnDevice(
+                ConnectedMiner(hotkey, self.axon), strategy, journal.keep_receipt, exact.tally if exact else None
+            )
+        self._trials = exact.fast_way.running if exact and exact.fast_way else []

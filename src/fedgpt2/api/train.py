@@ -99,6 +99,7 @@ def train(
             if needs_upgrade(validator):  # the miners read its kept rows as soon as they start
                 upgrade_run(validator, last.notice)
             validator, miners = _sharing(validator, miners, shares, last)
+        machine = None
         try:  # the export's line comes after the live display has ended, so that it is the last one
             with observing(observer, sys.stdout, chosen.log.format, chosen.run.scalars) as shown:
                 for line in notices:
@@ -108,7 +109,9 @@ def train(
                 if not (chosen.run.patience or chosen.epochs or chosen.tokens or chosen.rounds or is_protected(chosen)):
                     shown.notice("this run goes on until Ctrl-C; --epochs gives it an end")
                 if _is_one_miner(chosen):
-                    _train_as_one(validator, miners[0], devices, shown, form=chosen.form, handle_signals=handle_signals)
+                    machine = _train_as_one(
+                        validator, miners[0], devices, shown, form=chosen.form, handle_signals=handle_signals
+                    )
                 else:
                     shown.notice(f"every round is checked, which is slower than direct training: {why_checked(chosen)}")
                     _train_checked(validator, miners, folder, shown, form=chosen.form, handle_signals=handle_signals)
@@ -116,6 +119,7 @@ def train(
             if has_current_export(folder):  # a repeated Ctrl-C skips it
                 _export(folder, chosen.form, last)
             raise
+        _finish_compiling(machine, folder, last)
         _export(folder, chosen.form, last)
     stored = trained_run(chosen)
     for site in folder.glob("miners/*") if is_protected(chosen) and stored.finished else ():
@@ -142,7 +146,7 @@ def _train_as_one(
     *,
     form: str,
     handle_signals: bool,
-) -> None:
+) -> LocalMachine:
     """Train with all `devices` as one miner: in direct rounds, or as one of the run's sites."""
     manner = "as a site" if validator.data.sites else "directly"
     shown.notice(f"training {manner} on {', '.join(devices)}")
@@ -155,6 +159,7 @@ def _train_as_one(
     logs = path_of("--run.dir", validator.run.dir) / "logs"
     machine = LocalMachine(miner, devices, logs, shown.notice, shown.announce if is_protected(validator) else None)
     run(lambda stop: _supervised(validator, form, machine.ended, stop, shown, machine), handle_signals=handle_signals)
+    return machine
 
 
 def _train_checked(
@@ -184,6 +189,12 @@ def _train_checked(
             return [line for each in running for line in each.ended()]
 
         run(lambda stop: _supervised(validator, form, ended, stop, shown), handle_signals=handle_signals)
+
+
+def _finish_compiling(machine: LocalMachine | None, folder: Path, shown: Observer) -> None:
+    """Leave compiled layers for the next run, unless the user has stopped this one."""
+    if machine and machine.is_compiling and open_run(folder).finished:
+        machine.finish_trials(shown.notice)
 
 
 def _export(folder: Path, form: str, shown: Observer) -> None:

@@ -18,6 +18,9 @@ from fedgpt2.model.varlen_attention import Offsets
 # That fusion is chosen by the number of tokens, so a growing batch would be compiled anew.
 _OPTIONS = {"triton.mix_order_reduction": False}
 _MOST_GRAPHS = 64  # each kind of layer of each tried model has one, and torch raises at the ninth by default
+# The compiler tunes its kernels for one size, such as by splitting sums, by default for the trial's small one.
+_TUNED_TOKENS = {"cuda": 16_384, "cpu": 1024}
+_TUNED_LOGITS = {"cuda": 2048, "cpu": 512}  # rows
 
 
 @cache
@@ -38,8 +41,8 @@ def compiled_kernels() -> Kernels:
         if len(z) == 1:  # torch treats that size apart
             return softmax_gradient(z, targets, boost)
         z, targets = z.detach(), targets.detach()  # it also tells views by what they are a part of
-        mark_dynamic(z, 0)
-        mark_dynamic(targets, 0)
+        mark_dynamic(z, 0, hint_override=_TUNED_LOGITS[z.device.type])
+        mark_dynamic(targets, 0, hint_override=_TUNED_LOGITS[z.device.type])
         with config.patch(recompile_limit=_MOST_GRAPHS):
             return compiled_softmax(z, targets, boost)
 
@@ -55,4 +58,4 @@ def _mark_sizes(arguments: object, tokens: int) -> None:
             for each in (value.queries, value.keys, value.key_tokens):
                 mark_dynamic(each, 0)
         elif isinstance(value, Tensor) and value.shape[1:2] == (tokens,):
-            mark_dynamic(value, 1)
+            mark_dynamic(value, 1, hint_override=_TUNED_TOKENS[value.device.type])

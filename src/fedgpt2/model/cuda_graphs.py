@@ -6,6 +6,7 @@ first to run its kernels in its thread, because libraries set themselves up then
 """
 
 import gc
+import math
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import Iterator
@@ -37,6 +38,7 @@ class GraphPool:
     """
 
     def __init__(self, device: torch.device) -> None:
+        self.size = 0  # bytes
         self._device = device
         self._handle = torch.cuda.graph_pool_handle()
         idle = _IDLE_STREAMS[device]  # torch has only 32, and gives them out in turn
@@ -50,6 +52,23 @@ class GraphPool:
         Raises RuntimeError if the context waits for the device, or if memory is short.
         """
         graph = Graph(self)
+        before = math.inf
+        try:
+            with self._recording(graph):
+                before = torch.cuda.memory_reserved(self._device)
+                yield graph
+        except RuntimeError as error:
+            # an invalidated capture never frees its memory (https://github.com/pytorch/pytorch/issues/190348)
+            if not isinstance(error, torch.OutOfMemoryError):
+                _POOL_BYTES[self._device] += self._reserved_since(before)
+            raise
+        taken = self._reserved_since(before)
+        self.size += taken
+        _POOL_BYTES[self._device] += taken
+        weakref.finalize(self, _POOL_BYTES.subtract, {self._device: taken})
+
+    @contextmanager
+    def _recording(self, graph: Graph) -> Iterator[None]:
         with ExitStack() as stack:
             if gc.isenabled():  # freeing another graph would spoil the capture
                 gc.disable()
@@ -58,11 +77,10 @@ class GraphPool:
             # after a failure, torch would stay on the capture's stream
             stack.enter_context(torch.cuda.stream(torch.cuda.current_stream()))
             stack.enter_context(torch.cuda.graph(graph.recording, self._handle, self._stream, "thread_local"))
-            before = torch.cuda.memory_reserved(self._device)
-            yield graph
-        taken = {self._device: max(0, torch.cuda.memory_reserved(self._device) - before)}
-        _POOL_BYTES.update(taken)
-        weakref.finalize(self, _POOL_BYTES.subtract, taken)
+            yield
+
+    def _reserved_since(self, before: float) -> int:
+        return int(max(0, torch.cuda.memory_reserved(self._device) - before))
 
 
 def pool_bytes(device: torch.device) -> int:

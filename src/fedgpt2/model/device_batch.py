@@ -21,7 +21,7 @@ from torch import Tensor
 
 from fedgpt2.batch import Batch
 from fedgpt2.model.network import Network
-from fedgpt2.model.packing import plain_passes
+from fedgpt2.model.packing import eager_passes
 from fedgpt2.system.storage.pinned import host_buffer
 
 
@@ -203,7 +203,7 @@ class _MaskedBatch(DeviceBatch):
         passes: list[DeviceBatch] = []
         first = 0
         on_cuda = model.device.type == "cuda"
-        for count, pack in plain_passes(self.on_host, size, model.max_shared, model.shape.n_embd, on_cuda=on_cuda):
+        for count, pack in eager_passes(self.on_host, size, model.max_shared, model.shape.n_embd, on_cuda=on_cuda):
             rows = self._rows(first, first + count)
             if pack:
                 tokens, positions, *_ = pack.parts

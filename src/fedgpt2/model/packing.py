@@ -4,7 +4,7 @@ A document ends with its last target, so the padding of its sequence is dropped.
 several documents have in common stands in a pack only once.
 
 The fast step has packs of the few shapes of a `Layout`, and attends by their `varlen_attention.Offsets`. All other
-passes are those of `plain_passes`. They attend under the mask that follows from the same offsets, which works on every
+passes are those of `eager_passes`. They attend under the mask that follows from the same offsets, which works on every
 device and in every precision, and is no slower on a CPU.
 
 Letters in shapes: n tokens of a pass, d its documents, s their keys, m targets.
@@ -32,7 +32,7 @@ _MARGIN = 1.5  # room for documents and keys beyond the usual number; attention 
 _SPARE_DOCUMENTS = 8
 SPARE_ROWS = 1024  # keys of no document point to so many places after the tokens; a GPU adds to one place in turn
 
-# of `plain_passes`
+# of `eager_passes`
 _WORTH_A_MASK = 0.8  # a pack must cost less than this part of its sequences
 _ATTENTION_WIDTHS = 4  # attention over so many times a model's width of keys costs about as much as its matrices
 _MOST_GROWTH = 8  # a pack has at most so many times the sequences of a usual pass
@@ -203,7 +203,7 @@ class Layout:
         return best
 
 
-def plain_passes(batch: Batch, size: int, most: int, width: int, *, on_cuda: bool) -> Iterator[tuple[int, Pack | None]]:
+def eager_passes(batch: Batch, size: int, most: int, width: int, *, on_cuda: bool) -> Iterator[tuple[int, Pack | None]]:
     """Divide a batch with masks into passes of successive sequences. Yield the number of each, and its pack if any.
 
     A pass has `size` sequences as they are. Where that pays, it is a pack of at most as many tokens instead, whose

@@ -16,7 +16,7 @@ from fedgpt2.types import Digest
 
 # Leader and followers need the same number. Raise it if a message between them changes, or the record of a round,
 # or the step that follows from a round.
-FOLLOWER_PROTOCOL = 2
+FOLLOWER_PROTOCOL = 3
 TLS_FAILED = "tls=failed"  # ends the query of a follower that has tried TLS in vain
 
 Charge = Literal["wrong_step", "two_records", "left_out", "unfair_weights", "wrong_data"]

@@ -22,7 +22,7 @@ from fedgpt2.protocol.miner_status import MinerStatus
 from fedgpt2.protocol.pay import Draw, Opening, Period
 from fedgpt2.protocol.streaming import FRAGMENTS, Fragment
 from fedgpt2.setting_fields import Auto, plain
-from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.types import Digest, Hotkey, Stage, WorkId
 
 SIMULATED_AXON = "miner-"
 """The address of a simulated miner in a record is this text, followed by the miner's index."""
@@ -362,6 +362,8 @@ class RoundRecord(Record, frozen=True, kw_only=True):
     attempt: int
     term: int | UnsetType = UNSET  # of the leader, if the run has several validators
     kind: Literal["direct"] | UnsetType = UNSET  # unset: a round with orders, whose `plan` names the algorithm
+    stage: Stage | UnsetType = UNSET  # of a direct round: the lowest in which one of its passes was computed
+    replayed: Annotated[float, Meta(ge=0, le=1)] | UnsetType = UNSET  # the share of these that were CUDA graphs
     parent: Digest  # digest of the weights before the round
     model: Digest  # digest of the weights after the round
     applied: bool

@@ -1,7 +1,7 @@
-"""The process that tries the fast way for `fast_way_trial`, on a few layers with random weights and tokens.
+"""The process that tries a stage for `fast_way_trial`, on a few layers with random weights and tokens.
 
-Its argument is a `Request`, and it prints a `Verdict` for each stage, both in JSON. A stage passes if its steps give
-the losses, the norms and the weights of the plain way. Batches and rates differ from step to step, since a graph that
+Its argument is a `Request`, and it prints a `Verdict`, both in JSON. A stage passes if its steps give the losses, the
+norms and the weights of eager mode, within rounding. Batches and rates differ from step to step, since a graph that
 kept one of them would otherwise go unnoticed.
 """
 
@@ -9,9 +9,9 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
-from typing import NamedTuple, get_args
+from typing import NamedTuple
 
 import msgspec
 import numpy as np
@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from fedgpt2.batch import Batch
 from fedgpt2.config import Optimizer
 from fedgpt2.errors import DeviceError, Refused
-from fedgpt2.model.device.failures import first_line
+from fedgpt2.model.device.failures import first_line, out_of_memory
 from fedgpt2.model.device.precision import dtype_of
 from fedgpt2.model.device.selection import prepare
 from fedgpt2.model.families.known.options import FAMILIES, with_each_kind_of_layer
@@ -32,7 +32,8 @@ from fedgpt2.model.output_head import log_likelihood, logits_width
 from fedgpt2.training.algorithms.optimizer_steps import take_steps
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.gradient.fast_way import FAILURES, FastWay, kernels_of
-from fedgpt2.training.gradient.fast_way_trial import Request, Stage, Verdict, difference
+from fedgpt2.training.gradient.fast_way_trial import Request, Verdict, difference
+from fedgpt2.training.gradient.passed_trials import remember
 from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
 from fedgpt2.types import ModelShape
 
@@ -40,7 +41,8 @@ _VOCABULARY = 2048  # no layer depends on it, and a real one can take gigabytes
 _LENGTH = 1024  # the most tokens of a sequence
 _SEQUENCES = 2
 _RATES = (0.5, 1.0, 2.0, 0.25, 3.0)  # the last three steps are replayed
-_MEMORY_SHARE = 0.5  # of what is free on a GPU; the run may still need more
+_MEMORY_SHARE = 0.4  # of what is free on a GPU; the other stage is tried meanwhile, and the run may still need more
+_EXCLUSIVE = "busy or unavailable"  # says CUDA if the card admits only one process
 # Of each tensor's change; a fifth of it for a norm, and a fiftieth for a loss. An old batch or rate changes far more.
 _TOLERANCE = {"bf16": 0.2, "fp16": 0.2, "fp32": 2e-3}
 _RESOLUTION = 1e-5  # of the weights; in a smaller change, their own rounding is a large part
@@ -60,30 +62,27 @@ class _Outcome(NamedTuple):
     norms: list[float]
 
 
-def judge(request: Request) -> Iterator[Verdict]:
-    """Yield the verdict of each stage, up to the first that has a fault."""
-    stages: Sequence[Stage] = get_args(Stage)
-    stage = stages[0]
+def judge(request: Request, *, is_apart: bool = False) -> Verdict:
+    """Try a stage. `is_apart`: whether the trial has a process of its own, which is then set up for the device."""
+    device = torch.device(request.device)
     try:
-        device = prepare(request.device, request.threads)
-        if device.type == "cuda":
-            free, total = torch.cuda.mem_get_info(device)
-            torch.cuda.set_per_process_memory_fraction(_MEMORY_SHARE * free / total, device)
-        shape = few_layers(request.shape)
-        with random_base(shape, device) if shape.lora else nullcontext():
-            model = build_network(shape, _initial_weights(shape).to(device))
-            length = min(request.length, _LENGTH)
-            cases = [("adamw", _batches(shape, length, shared=False)), ("muon", _batches(shape, length, shared=True))]
-            plain = [_train(model, Exact(_SEQUENCES, request.precision), *case) for case in cases]
-            for stage in stages:
-                fault = _softmax_fault(request, stage, device)
-                for case, wanted in zip(cases, plain, strict=True):
-                    fault = fault or _steps_fault(model, request.precision, stage, case, wanted)
-                yield Verdict(stage, fault)
-                if fault:
-                    return
+        if is_apart:
+            _prepare(request)
+        return Verdict(_softmax_fault(request, device) or _training_fault(request, device))
     except (*FAILURES, DeviceError, Refused) as error:
-        yield Verdict(stage, f"{type(error).__name__}: {first_line(error)}")
+        lacks_room = device.type == "cuda" and (out_of_memory(error) or _EXCLUSIVE in str(error))
+        return Verdict(f"{type(error).__name__}: {first_line(error)}", lacks_room)
+
+
+def _training_fault(request: Request, device: torch.device) -> str:
+    shape = few_layers(request.shape)
+    length = min(request.length, _LENGTH)
+    with random_base(shape, device) if shape.lora else nullcontext():
+        model = build_network(shape, _initial_weights(shape).to(device))
+        for name, shared in (("adamw", False), ("muon", True)):
+            if fault := _steps_fault(model, request, name, _batches(shape, length, shared=shared)):
+                return fault
+    return ""
 
 
 def few_layers(shape: ModelShape) -> ModelShape:
@@ -91,7 +90,7 @@ def few_layers(shape: ModelShape) -> ModelShape:
     vocabulary = min(shape.vocab_size, _VOCABULARY)
     if shape.lora:
         tokens = tuple(range(min(len(shape.lora.tokens), vocabulary)))
-        shape = replace(shape, lora=replace(shape.lora, tokens=tokens))
+        shape = replace(shape, lora=replace(shape.lora, base="", tokens=tokens))  # the run may hold the real base
     shape = with_each_kind_of_layer(shape) if shape.architecture in FAMILIES else replace(shape, n_layer=2)
     return replace(shape, vocab_size=vocabulary)
 
@@ -143,28 +142,28 @@ def _train(model: Network, strategy: Exact, name: str, batches: Sequence[Batch])
     return _Outcome(change, [step.loss for step in taken], [step.norm for step in taken])
 
 
-def _steps_fault(
-    model: Network, precision: str, stage: Stage, case: tuple[str, Sequence[Batch]], wanted: _Outcome
-) -> str:
-    """Return how the steps of the fast way differ from the `wanted` ones; empty if they do not."""
-    way = FastWay.trusting(model.shape, precision, stage)
-    said: list[str] = []
-    found = _train(model, Exact(_SEQUENCES, precision, way, said.append), *case)
-    if said:  # it has fallen back
-        return said[0].partition(": ")[2]
+def _steps_fault(model: Network, request: Request, optimizer: str, batches: Sequence[Batch]) -> str:
+    """Return how the steps of the stage differ from those of eager mode; empty if they do not."""
+    precision = request.precision
+    wanted = _train(model, Exact(_SEQUENCES, precision), optimizer, batches)
+    fast = Exact(_SEQUENCES, precision, FastWay.trusting(request.stage))
+    found = _train(model, fast, optimizer, batches)
+    usage = fast.tally.take()
+    if usage is None or usage.stage != request.stage or (model.device.type == "cuda" and not usage.replayed):
+        raise MemoryError("too little memory is free to try its passes")
     tolerance = _TOLERANCE[precision]
     if not np.allclose(found.losses, wanted.losses, rtol=tolerance / 50, atol=0):
         return "it gives another loss"
     if not np.allclose(found.norms, wanted.norms, rtol=tolerance / 5, atol=0):
         return "it gives another gradient"
     floor = FlatState(model.weights.schema, _RESOLUTION * model.weights.flat)
-    tolerance *= _MUON_TOLERANCE if case[0] == "muon" else 1.0
+    tolerance *= _MUON_TOLERANCE if optimizer == "muon" else 1.0
     return "" if difference(found.change, wanted.change, floor) <= tolerance else "it gives other weights"
 
 
-def _softmax_fault(request: Request, stage: Stage, device: torch.device) -> str:
+def _softmax_fault(request: Request, device: torch.device) -> str:
     """Like `_steps_fault`, for the softmax over the real vocabulary."""
-    softmax = kernels_of(stage).softmax
+    softmax = kernels_of(request.stage).softmax
     if softmax is None:
         return ""
     draws = torch.Generator().manual_seed(0)
@@ -184,10 +183,20 @@ def _end_with_parent() -> None:
     os.killpg(os.getpid(), signal.SIGKILL)  # with torch's workers; `Trial` has made this process their leader
 
 
+def _prepare(request: Request) -> None:
+    device = prepare(request.device, request.threads)
+    if device.type == "cuda":
+        free, total = torch.cuda.mem_get_info(device)
+        torch.cuda.set_per_process_memory_fraction(_MEMORY_SHARE * free / total, device)
+
+
 def _main(argument: str) -> None:
     threading.Thread(target=_end_with_parent, daemon=True).start()
-    for verdict in judge(msgspec.json.decode(argument, type=Request)):
-        os.write(sys.stdout.fileno(), b"\n" + msgspec.json.encode(verdict) + b"\n")
+    request = msgspec.json.decode(argument, type=Request)
+    verdict = judge(request, is_apart=True)
+    if not verdict.fault:  # here, since the run may have ended its steps by now
+        remember(request)
+    os.write(sys.stdout.fileno(), b"\n" + msgspec.json.encode(verdict) + b"\n")
 
 
 if __name__ == "__main__":

@@ -293,6 +293,8 @@ class DirectRound:
         """Return the record of the steps; its commit puts the digest of the new weights into it."""
         loss = mean_over_targets((step.loss, step.targets) for step in self._taken)
         record = direct_record(self._ctx, self.now, parent, loss, tokens)
+        if usage := self._own.tally and self._own.tally.take():
+            record = replace(record, stage=usage.stage, replayed=usage.replayed)
         last = self._ctx.training.optimizer.steps
         step = self._taken[-1]
         own = self._own.miner

@@ -29,6 +29,7 @@ from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.directory import RunDirectory
 from fedgpt2.run.ledger.stored_end import EndCause, StoredEnd, read_end
 from fedgpt2.training.gradient.strategy import Strategy
+from fedgpt2.training.gradient.tally import Tally
 from fedgpt2.types import Digest, Hotkey, WorkId
 from fedgpt2.validator.context import RunContext
 from fedgpt2.validator.gpu_sharing import may_share_gpu
@@ -51,6 +52,7 @@ class OwnDevice:
     miner: ConnectedMiner  # as which the records name it
     strategy: Strategy
     keep_receipt: Callable[[Envelope, str], object]  # stores a receipt of the run with this id; blocking
+    tally: Tally | None = None  # of the first device's passes; a plugin has none
 
 
 class OwnMachine(Protocol):

@@ -15,7 +15,7 @@ def install(*, is_rival):
     from tests.support.trials import decide_trials
 
     second_device.install(capabilities=[(8, 0)], memory=24 << 30)
-    decide_trials(graphs="", compiled="RuntimeError: the emulator compiles nothing")
+    decide_trials(packed="", compiled="RuntimeError: the emulator compiles nothing")
     if not is_rival:
         return
 

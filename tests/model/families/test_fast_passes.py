@@ -68,7 +68,7 @@ def in_transformers(ours, theirs, batch):
 def check(ours, theirs, stage):
     for batch in batches():
         said = []
-        exact = Exact(4, "fp32", FastWay.trusting(ours.shape, "fp32", stage), said.append)
+        exact = Exact(4, "fp32", FastWay.trusting(stage), said.append)
         result, found = gradient_of(exact, ours, batch)
         loss, wanted = in_transformers(ours, theirs, batch)
         assert not said
@@ -80,7 +80,7 @@ def check(ours, theirs, stage):
 @pytest.mark.parametrize("lora", [False, True])
 @pytest.mark.parametrize("name", SUITED)
 def test_offsets_give_the_gradient_of_transformers(name, lora, tmp_path):
-    check(*networks(tmp_path, name, lora=lora), "graphs")
+    check(*networks(tmp_path, name, lora=lora), "packed")
 
 
 @pytest.mark.slow

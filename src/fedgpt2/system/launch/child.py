@@ -65,6 +65,12 @@ class Child:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
+    def poll(self) -> int | None:
+        """Return the exit code; None while the child runs. If it has ended, so do the processes that it has left."""
+        if self.process.returncode is None and self.process.poll() is not None:
+            _kill_group(self.process)  # now or never: once its group is empty, another process may get its id
+        return self.process.returncode
+
     @property
     def pipes(self) -> tuple[IO[bytes], IO[bytes]]:
         """The pipes to and from a child whose `stdin` and `stdout` are `PIPE`."""
@@ -96,13 +102,17 @@ def end_with_parent() -> None:
 
 def _kill(process: "subprocess.Popen[bytes]") -> None:
     if process.returncode is None:  # otherwise another process may have its id by now
-        with suppress(ProcessLookupError, PermissionError):  # it has just ended
-            os.killpg(process.pid, signal.SIGKILL)
+        _kill_group(process)
         process.kill()  # it may have left its group
     process.wait()
     for pipe in filter(None, (process.stdin, process.stdout, process.stderr)):
         with suppress(BrokenPipeError):  # for the unsent rest of a request
             pipe.close()
+
+
+def _kill_group(process: "subprocess.Popen[bytes]") -> None:
+    with suppress(ProcessLookupError, PermissionError):  # all have ended
+        os.killpg(process.pid, signal.SIGKILL)
 
 
 def _end_signals() -> tuple[int, ...]:

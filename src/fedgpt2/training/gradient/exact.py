@@ -29,6 +29,7 @@ from fedgpt2.training.gradient.fast_way import FAILURES, AddPass, FastWay
 from fedgpt2.training.gradient.loss_scale import LossScale, ScaleOverflowError
 from fedgpt2.training.gradient.sketch import Sketcher
 from fedgpt2.training.gradient.strategy import Queue, Result, check_stop
+from fedgpt2.training.gradient.tally import Tally
 from fedgpt2.types import ModelShape
 
 _LOGGER = logging.getLogger(__name__)
@@ -38,6 +39,7 @@ _Note = Callable[[int, Tensor, float], None]
 
 
 CPU_TOKENS = 2048  # tokens of the largest micro-batch on a CPU; larger ones take more memory and are no faster
+_WHY_EAGER = {"off": "--gradient.compile is off", "auto": "it needs CUDA"}  # on a GPU, by that setting
 
 
 @dataclass
@@ -46,6 +48,7 @@ class Exact:
 
     If a micro-batch does not fit into memory, it is halved for this and all later gradients of the same model.
     If a single window does not fit, its activations are recomputed in the backward pass.
+    Both are undone when the trials of the fast way end, if they were running meanwhile.
     A gradient that overflows in fp16 is computed again, see `LossScale`.
     Once its `fast_way` has passed a trial, that supplies the passes.
     """
@@ -54,15 +57,18 @@ class Exact:
 
     micro_batch: int  # windows
     precision: str  # bf16, fp16 or fp32
-    fast_way: FastWay | None = None  # None: only the plain way
+    fast_way: FastWay | None = None  # None: only eager mode
     say: Callable[[str], None] = _LOGGER.info  # prints a line for the operator
     if_coarse: Literal["keep", "warn", "refine"] = "keep"  # for a model that needs more bits than `precision` has
     least_cosine: float = CHECKED  # with the gradient in fp32, below which `precision` is too coarse
     # Whether the gradient goes to `out` on the host tensor by tensor, after each pass, and activations are recomputed.
     # A GPU then needs little memory beside the weights.
     drains: bool = False
+    why_eager: str = ""  # is said at the first gradient, if there is no `fast_way`
+    tally: Tally = field(default_factory=Tally, init=False)
     _halved: dict[tuple[ModelShape, int], int] = field(default_factory=dict, init=False)  # by model and window length
     _recomputed: set[tuple[ModelShape, int]] = field(default_factory=set, init=False)
+    _is_crowded: bool = field(default=False, init=False)  # whether a trial may be the cause of these two
     _said: set[str] = field(default_factory=set, init=False)
     _scales: defaultdict[ModelShape, LossScale] = field(default_factory=lambda: defaultdict(LossScale), init=False)
 
@@ -78,10 +84,11 @@ class Exact:
             precision,
             FastWay.build(config, device),
             if_coarse="refine" if config.precision == "auto" else "warn",
+            why_eager="" if device.type == "cpu" else _WHY_EAGER.get(config.compile, ""),
         )
 
     def __call__(self, model: Network, batch: BatchLike, *, out: FlatState, stop: threading.Event) -> Result:
-        """See `Strategy`; checks `stop` between passes, and in the plain way also between transformer blocks."""
+        """See `Strategy`; checks `stop` between passes, and in eager mode also between transformer blocks."""
         batch = Batch.of(batch)
         return Result(float(self.queue(model, out, stop)(batch)), batch.n_tokens)
 
@@ -163,23 +170,23 @@ class Exact:
         check: Check,
         tokens_left: float,
     ) -> tuple[Float[Tensor, ""], bool]:
-        """Do as `_compute`; if that fails, again with a lower loss scale, less memory or a plainer way."""
+        """Do as `_compute`; if that fails, again with a lower loss scale, less memory or an earlier stage."""
         longest = max(pieces, key=len)
         length = max(piece.seq_len for piece in pieces)
         targets = max(1, sum(piece.n_targets for piece in pieces))
         while True:
+            self._undo_savings()
             most, recomputing = self._fit(model, length)
             size = min(most, len(longest))
             precision, factor = self._arithmetic(model.shape, usual_precision)
             # in fp16, a target's gradient has the same size however few targets there are
             scale = factor * targets / (size * length) if factor else None
-            way = None if recomputing else self.fast_way
-            if way and not way.is_open(model, longest, precision, self._say_once, tokens_left):
-                way = None
-            if way:
-                passes = partial(_fast_passes, way, model, pieces, grads, precision, size, tokens=most * length)
+            if way := self._open_way(model, longest, precision, tokens_left, recomputing=recomputing):
+                passes = partial(self._fast_passes, way, model, pieces, grads, precision, size, tokens=most * length)
             else:
-                passes = partial(_plain_passes, model, pieces, grads, precision, size, recomputing=recomputing)
+                passes = partial(
+                    _eager_passes, model, pieces, grads, precision, size, self.tally, recomputing=recomputing
+                )
             try:
                 # no name may keep the passes, since a failure must free their graphs
                 loss = _accumulate(model, passes(), grads, targets, size, scale, check, note)
@@ -198,9 +205,43 @@ class Exact:
     def _fit(self, model: Network, length: int) -> tuple[int, bool]:
         """Return the windows of a micro-batch, and whether activations are recomputed."""
         size, recomputing = model.fit(length, self.windows_at_once(model, length))
-        if recomputing:
-            self._say_once(f"to fit the memory of {model.device}, activations are recomputed in a second forward pass")
         return size, recomputing or self.drains or (model.shape, length) in self._recomputed
+
+    def _open_way(
+        self, model: Network, batch: Batch, precision: str, tokens_left: float, *, recomputing: bool
+    ) -> FastWay | None:
+        """Return the fast way if `batch` takes it; otherwise say once why not."""
+        way = self.fast_way
+        if way and way.is_open(model, batch, precision, self._say_once, tokens_left, recomputing=recomputing):
+            return way
+        if not way and self.why_eager:
+            self._say_once(f"the fast step is not used: {self.why_eager}")
+        if recomputing and not (self.drains or self._recomputed):
+            self._say_once(f"to fit the memory of {model.device}, activations are recomputed in a second forward pass")
+        return None
+
+    def _fast_passes(
+        self,
+        way: FastWay,
+        model: Network,
+        pieces: Sequence[Batch],
+        grads: FlatState,
+        precision: str,
+        size: int,
+        *,
+        tokens: int,
+    ) -> list[list["_Pass"]]:
+        """Return the passes of each piece. Each counts as `size` windows; an eager one would have so many `tokens`."""
+        found = (way.passes(model, piece, grads, precision, tokens, self.tally, self._say_once) for piece in pieces)
+        return [[_Pass(add, size) for add in passes] for passes in found]
+
+    def _undo_savings(self) -> None:
+        """Go back to whole micro-batches once the trials have ended, if they may have caused a lack of memory."""
+        if self._is_crowded and self.fast_way and self.fast_way.is_settled:
+            self._is_crowded = False
+            self._halved.clear()
+            self._recomputed.clear()
+            self.say("the trials have given their memory back, so the whole micro-batch is tried again")
 
     def _say_once(self, line: str) -> None:
         if line not in self._said:
@@ -212,7 +253,8 @@ class Exact:
         release_after(error, model.device)
         key = model.shape, length
         if key in self._recomputed:
-            return False
+            return self.fast_way is not None and self.fast_way.give_way()
+        self._is_crowded |= self.fast_way is not None and not self.fast_way.is_settled
         self._halved[key] = max(1, size // 2)
         if size > 1:
             self.say(f"{model.device} is out of memory: micro-batch halved from {size} to {size // 2}")
@@ -256,20 +298,21 @@ def _no_note(_piece: int, _total: Tensor, _scale: float) -> None:
     """The `_Note` of a gradient without a work log."""
 
 
-def _fast_passes(
-    way: FastWay, model: Network, pieces: Sequence[Batch], grads: FlatState, precision: str, size: int, *, tokens: int
+def _eager_passes(
+    model: Network,
+    pieces: Sequence[Batch],
+    grads: FlatState,
+    precision: str,
+    size: int,
+    tally: Tally,
+    *,
+    recomputing: bool,
 ) -> list[list[_Pass]]:
-    """Return the passes of each piece. Each counts as `size` windows, and a plain one would have so many `tokens`."""
-    return [[_Pass(add, size) for add in way.passes(model, piece, grads, precision, tokens)] for piece in pieces]
-
-
-def _plain_passes(
-    model: Network, pieces: Sequence[Batch], grads: FlatState, precision: str, size: int, *, recomputing: bool
-) -> list[list[_Pass]]:
-    """Return the passes of each piece, of `size` windows or of a tree."""
+    """Return the passes of each piece, of `size` windows or of a pack."""
     kernels = Kernels.recomputing() if recomputing else None
 
     def prepared(batch: DeviceBatch) -> _Pass:
+        tally.add("eager")
         add: AddPass = partial(add_gradient, model, batch, grads, precision=precision, kernels=kernels)
         if grads.device != model.device:
             add = partial(_drained, model, grads, add)
@@ -303,7 +346,7 @@ def _accumulate(
     grads.flat.zero_()
     loss = new_sum(model.device)
     for number, passes in enumerate(pieces):
-        unchecked = 0  # windows; a tree may have fewer than a micro-batch
+        unchecked = 0  # windows; a pack may have fewer than a micro-batch
         for each in passes:
             check()
             if each.add:

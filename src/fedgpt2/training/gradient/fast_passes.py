@@ -1,6 +1,6 @@
 """Forward and backward passes that are made for a GPU: of a few fixed shapes, and without a wait of the host.
 
-The layers of a small pass are two CUDA graphs. The output head runs between them as usual, on the targets alone, whose
+The layers of a pass are two CUDA graphs. The output head runs between them as usual, on the targets alone, whose
 number may thus vary. The host launches its few kernels while the device is busy with the first graph.
 
 Letters in shapes: n tokens of a pass, c width.
@@ -8,6 +8,7 @@ Letters in shapes: n tokens of a pass, c width.
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import NamedTuple, cast
 from weakref import WeakKeyDictionary
@@ -26,6 +27,7 @@ from fedgpt2.model.output_head import Check
 from fedgpt2.model.packing import Pack, PassShape
 from fedgpt2.model.varlen_attention import Offsets
 from fedgpt2.system.storage.pinned import host_buffer
+from fedgpt2.training.gradient.pass_sizes import Peaks
 
 _AHEAD = 2  # passes that the host may have launched; with more, a stop would have to wait for them all
 
@@ -41,7 +43,7 @@ class _Replay(NamedTuple):
     states: Tensor  # [n, c]: the result of `forward`, and then the input of `backward`
 
 
-_Replays = dict[PassShape, _Replay | None]  # None: one pass of this shape has run, and the next is captured
+_Replays = dict[PassShape, _Replay | None]  # None: a pass of this shape has run, so the next may be captured
 
 
 @dataclass
@@ -51,13 +53,29 @@ class FastPasses:
     precision: str
     kernels: Kernels
     logit_tokens: int  # whose logits are in memory at once
+    count: Callable[..., None]  # is called for each pass, with the keyword `is_replayed`
 
     def __post_init__(self) -> None:
+        self.peaks = Peaks()
         # by weights and gradient, whose addresses a graph has
         self._replays: WeakKeyDictionary[FlatState, WeakKeyDictionary[FlatState, _Replays]] = WeakKeyDictionary()
         self._pool: GraphPool | None = None
         self._launched: deque[torch.cuda.Event] = deque()
         self._series: list[tuple[Series, list[str]]] = []
+
+    @property
+    def largest_graph(self) -> int:
+        """The tokens of the largest pass that is a graph; 0 if none is."""
+        return max((shape.tokens for table in self._tables for shape, replay in table.items() if replay), default=0)
+
+    @property
+    def graph_bytes(self) -> int:
+        """The memory that the graphs keep."""
+        return self._pool.size if self._pool else 0
+
+    @property
+    def _tables(self) -> list[_Replays]:
+        return [replays for by_gradient in self._replays.values() for replays in by_gradient.values()]
 
     def add(
         self,
@@ -82,26 +100,36 @@ class FastPasses:
             replay.states.copy_(d_states)
             replay.backward.replay()
         else:
-            states, backward = self._forward(model, pack.shape, inputs, grads)
-            loss, d_states = self._head(model, states, places, targets, divisor, scale, check)
-            backward(d_states)
+            with self._measuring(model.device, pack.shape.tokens):
+                states, backward = self._forward(model, pack.shape, inputs, grads)
+                loss, d_states = self._head(model, states, places, targets, divisor, scale, check)
+                backward(d_states)
             del states, backward
-            if replayed:
-                is_repeated = pack.shape in replays
-                replays[pack.shape] = self._capture(model, pack.shape, inputs, d_states, grads) if is_repeated else None
+            is_due = replayed and pack.shape in replays
+            replays[pack.shape] = self._capture(model, pack.shape, inputs, d_states, grads) if is_due else None
 
+        self.count(is_replayed=replay is not None)
         if model.device.type == "cuda":
             self._launched.append(torch.cuda.Event(blocking=True))  # type: ignore[no-untyped-call]
             self._launched[-1].record(torch.cuda.current_stream(model.device))
         return loss
 
+    @contextmanager
+    def _measuring(self, device: torch.device, tokens: int) -> Iterator[None]:
+        """Note the most memory that a pass takes on CUDA. The allocator knows that without a wait for the device."""
+        if device.type != "cuda":
+            yield
+            return
+        torch.cuda.reset_peak_memory_stats(device)
+        before = torch.cuda.memory_allocated(device)
+        yield
+        self.peaks.measured[tokens] = torch.cuda.max_memory_allocated(device) - before
+
     def _capture(self, model: Network, shape: PassShape, inputs: Tensor, states: Tensor, grads: FlatState) -> _Replay:
         """Record a pass of `shape`. `inputs` and `states` become the buffers of its graphs."""
-        tables = [replays for by_gradient in self._replays.values() for replays in by_gradient.values()]
-        sizes = [known.tokens for replays in tables for known, replay in replays.items() if replay]
-        if self._pool is None or shape.tokens > max(sizes, default=0):
+        if self._pool is None or shape.tokens > self.largest_graph:
             # A smaller pass fits into the blocks of a larger one, but a larger one would add its own to them.
-            for replays in tables:
+            for replays in self._tables:
                 replays.update(dict.fromkeys(replays))
             self._pool = GraphPool(model.device)
         with self._pool.capture() as forward_graph:

@@ -26,7 +26,7 @@ _DEVICE_ROWS = 8192  # many, for fewer kernel launches
 def sign_bits(seed: str, round: int, count: int) -> Tensor:
     """Return the `count` random bits of a round's sketches, as read-only uint8 on the host.
 
-    Those of two rounds are kept, so that a miner can draw the next ones while its GPU computes.
+    Those of two rounds are kept, because work on the next round overlaps with that on the present one.
     """
     stream = blake3(round.to_bytes(8, "little"), key=bytes.fromhex(seed))
     return torch.frombuffer(bytearray(stream.digest(-(-count // 8))), dtype=torch.uint8)
