@@ -19,10 +19,9 @@ from fedgpt2.data.preparation.prepared_file import PreparedSource
 
 _STOP_SECONDS = 60.0  # from a Ctrl-C to the kill
 _LONGEST = 6 * 3600.0  # seconds, for a row without a limit
-_BACKGROUND_SECONDS = 180.0  # for the processes that the cold run leaves behind
 _LOSS_AFTER_STOP = re.compile(r"weights after round [\d,]+ have a validation loss of (\d+\.\d+)")  # it is in no record
 _SETTLED_SECONDS = 12.0  # of compiled rounds with one step size, after which a quick run is stopped
-_QUICK_SECONDS = 40.0  # from its first round, after which it is stopped in any stage
+_QUICK_SECONDS = 120.0  # from its first round, after which it is stopped in any stage; a Ctrl-C ends its compiling too
 
 
 def train_twice(bench: Bench, row: Row, *, is_quick: bool) -> None:
@@ -79,16 +78,6 @@ def _train(bench: Bench, row: Row, name: str, caches: Path, *, is_quick: bool) -
             if late := _LOSS_AFTER_STOP.search(program.output()):
                 result.loss_after = float(late[1])
         bench.keep(row, name, result)
-
-        if name == COLD and program.has_ended and not program.wait_for_descendants(1.0):
-            remarks.append(_let_the_background_end(program))
-            bench.keep(row, name, result)
-
-
-def _let_the_background_end(program: Program) -> str:
-    """Wait for a process that is still filling the cache, and would also slow the next program. Return a remark."""
-    fate = "ended" if program.wait_for_descendants(_BACKGROUND_SECONDS) else "was killed"
-    return f"a process in the background {fate} {program.seconds:.0f} s after the command's start"
 
 
 def start(bench: Bench, name: str, words: Sequence[str], variables: Mapping[str, str] | None = None) -> Program:

@@ -5,17 +5,12 @@ import shutil
 import signal
 import subprocess
 import time
-import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
-import psutil
-
 _POLL_SECONDS = 0.05
-_SEARCH_SECONDS = 0.25  # between two searches for a program's processes
-_MARKER = "BENCH_GPU_PROGRAM"  # a variable that all processes of a program inherit
 _ERROR_LINES = 12
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "NO", "UNSLOTH_DISABLE_STATISTICS": "1"}
 
@@ -44,8 +39,6 @@ class Program:
         self._log = log
         # Each program compiles as at its first use, unless the environment names a cache.
         environment = {**compiler_caches(folder), **os.environ, **_OFFLINE, "PYTHONUNBUFFERED": "1", **variables}
-        self._marker = uuid.uuid4().hex
-        environment |= {_MARKER: self._marker, "SPT_NOENV": "1"}  # setproctitle would write over the marker
         self.began = time.time()
         with log.open("w") as output:
             self._process = subprocess.Popen(
@@ -86,24 +79,6 @@ class Program:
             time.sleep(_POLL_SECONDS)
         return self.has_ended
 
-    def wait_for_descendants(self, seconds: float) -> bool:
-        """Wait at most so many `seconds` until none of its processes is left. Return whether they have ended."""
-        end = time.monotonic() + seconds
-        while self._descendants():
-            if time.monotonic() > end:
-                return False
-            time.sleep(_SEARCH_SECONDS)
-        return True
-
-    def _descendants(self) -> list[psutil.Process]:
-        """Return its living processes, also those that have left its session or outlived their parents."""
-        found = []
-        for process in psutil.process_iter():
-            with suppress(psutil.Error, OSError):
-                if process.environ().get(_MARKER) == self._marker:
-                    found.append(process)
-        return found
-
     def go_on(self) -> None:
         """Send it the line for which it waits."""
         with suppress(BrokenPipeError):
@@ -115,13 +90,10 @@ class Program:
         self._process.send_signal(signal.SIGINT)
 
     def kill(self) -> None:
-        """End it and all that it has started."""
+        """End it and its children."""
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
-        for process in self._descendants():
-            with suppress(psutil.Error):
-                process.kill()
 
     def output(self) -> str:
         """Return all that it has printed."""

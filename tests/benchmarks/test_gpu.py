@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 
 import numpy as np
-import psutil
 import pytest
 from torch.utils.flop_counter import FlopCounterMode
 
@@ -23,7 +22,6 @@ from benchmarks.gpu.rows import ROWS, tiny
 from benchmarks.gpu.table import page
 from benchmarks.gpu.theirs import Entry, groups_of, steps_like
 from benchmarks.gpu.verdicts import seconds_to, verdicts
-from tests.support.platforms import linux_only
 
 
 def timed(rate: float, step: int = 8192, **figures) -> Result:
@@ -169,24 +167,11 @@ def test_a_program_that_outlasts_its_limit_is_reported_and_ended(tmp_path: Path)
     assert program.has_ended
 
 
-@linux_only("the variables of other processes")
-def test_a_program_is_ended_with_a_process_that_has_left_its_session(tmp_path: Path) -> None:
-    code = "import subprocess; print(subprocess.Popen(['sleep', '600'], start_new_session=True).pid)"
-    with Program([sys.executable, "-c", code], empty_folder(tmp_path / "work"), tmp_path / "log", {}) as program:
-        assert program.wait(600)
-        assert psutil.pid_exists(int(program.output()))
-        assert not program.wait_for_descendants(0)
-    assert program.wait_for_descendants(60)
-
-
-@linux_only("the variables of other processes")
 @pytest.mark.slow
-def test_the_warm_run_finds_what_the_cold_runs_background_has_compiled(tmp_path: Path, monkeypatch) -> None:
+def test_the_warm_run_finds_what_the_cold_one_has_compiled(tmp_path: Path, monkeypatch) -> None:
     out = tmp_path / "out"
-    # the background goes on only when the cold run has been noted as ended
-    background = f"until [ -e {out}/results.json ]; do sleep 0.1; done; sleep 2; mkdir $TORCHINDUCTOR_CACHE_DIR"
-    code = "import os, subprocess; print(os.path.exists(os.environ['TORCHINDUCTOR_CACHE_DIR']));"
-    code += f"subprocess.Popen({background!r}, shell=True, start_new_session=True)"
+    code = "import os; cache = os.environ['TORCHINDUCTOR_CACHE_DIR']; print(os.path.exists(cache));"
+    code += "os.makedirs(cache, exist_ok=True)"
     start = ours.start
     monkeypatch.setattr(ours, "start", lambda bench, name, _, variables: start(bench, name, ["-c", code], variables))
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path))  # the user's own cache is not empty
@@ -195,7 +180,6 @@ def test_the_warm_run_finds_what_the_cold_runs_background_has_compiled(tmp_path:
 
     ours.train_twice(bench, row, is_quick=False)
     assert [(out / f"{row.name}.{name}.log").read_text() for name in (COLD, WARM)] == ["False\n", "True\n"]
-    assert "in the background ended" in bench.result(row, COLD).remarks[0]
     assert not list(bench.work.iterdir())
 
 

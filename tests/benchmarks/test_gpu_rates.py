@@ -64,5 +64,5 @@ def test_a_quick_run_ends_with_compiled_rounds_of_one_step_size_or_after_its_tim
     assert not is_enough([packed, packed, compiled, compiled])
     assert not is_enough([record(20_000, stage="compiled"), compiled, compiled])
     assert is_enough([packed, compiled, compiled, compiled])
-    assert not is_enough([packed] * 8)
-    assert is_enough([packed] * 9)
+    assert not is_enough([packed] * 24)
+    assert is_enough([packed] * 25)
