@@ -24,6 +24,7 @@ class Rules:
     system: SystemMessage = field(default_factory=SystemMessage)  # only to measure a model; no cache's key has it
     split: SplitRule = SplitRule.QUESTION
     rows_apart: bool = False  # for a protected site, where no record may decide what another one means
+    drops_marked: bool = False  # whether rows that a column marks as held out are left out, as nothing is held out
     passes_damage: bool = False  # whether local parquet files with damaged row groups are read, as those on the hub are
 
 

@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.formats.compression import without_compression
+from fedgpt2.data.formats.split_column import GENERAL, HELD_OUT, SIDES, words_of
 from fedgpt2.errors import UsageError
 
 
@@ -21,10 +22,8 @@ class Split(IntEnum):
 
 
 _NAMES = {"validation": Split.VALIDATION, "valid": Split.VALIDATION, "val": Split.VALIDATION, "test": Split.TEST}
-_BESIDE_TRAIN = {**_NAMES, "dev": Split.VALIDATION, "eval": Split.VALIDATION, "testing": Split.TEST}
-_TRAIN = {"train", "training"}
-_SPLITS = {*_BESIDE_TRAIN, *_TRAIN}
-_GENERAL = {"data", "dataset", "set", "split", "part", "partial", "shard", "file", "text", "corpus"}
+_BESIDE_TRAIN = {word: Split[side.upper()] for word, side in SIDES.items() if side in HELD_OUT}
+_TRAIN = SIDES.keys() - _BESIDE_TRAIN.keys()
 
 Words = tuple[str, ...]
 
@@ -39,7 +38,7 @@ def splits_of(paths: Sequence[str], held_out: str = "") -> list[Split]:
     pairs = [*zip(map(_parts, paths), splits_by_words(paths), strict=True)]
     trained = {name for names, split in pairs if split is Split.TRAIN for name in names}
     others = {_others(name) for name in trained}
-    stems = {_stem(name) for name in trained if " " not in name and _TRAIN.intersection(_words(name))}
+    stems = {_stem(name) for name in trained if " " not in name and _TRAIN.intersection(words_of(name))}
     return [split if any(_is_split(name, others, stems) for name in names) else Split.TRAIN for names, split in pairs]
 
 
@@ -49,7 +48,7 @@ def splits_by_words(paths: Sequence[str]) -> list[Split]:
     The name of a split must be the last word of the file's or a folder's name, numbers aside: `wiki.test.raw`,
     `validation/0001.parquet`, but not `the-test-of-time.txt`. If another file is named `train`, it may be any word.
     """
-    named_train = any(_TRAIN.intersection(_words(path)) for path in paths)
+    named_train = any(_TRAIN.intersection(words_of(path)) for path in paths)
     splits = [_any_word(path) if named_train else _last_word(path) for path in paths]
     return splits if Split.TRAIN in splits else [Split.TRAIN] * len(paths)
 
@@ -59,7 +58,7 @@ def subsets_of(paths: Sequence[str]) -> list[str]:
     folders = set()
     for path in paths:
         parts = path.split("/")
-        named = (i for i, name in enumerate(parts) if _TRAIN.intersection(_words(name)))
+        named = (i for i, name in enumerate(parts) if _TRAIN.intersection(words_of(name)))
         folders.add("/".join(parts[: next(named, 0)]))
     return sorted(folders - {""})
 
@@ -87,7 +86,7 @@ def _is_split(name: str, others: set[Words], stems: set[Words]) -> bool:
     It is if its other words are none, or those of a name for training. Without spaces, it also is if it begins like a
     name with `train`, if such a name begins with that word, or if it has one word before the split's and none after.
     """
-    if not _BESIDE_TRAIN.keys() & _words(name):
+    if not _BESIDE_TRAIN.keys() & words_of(name):
         return False
     own, stem = _others(name), _stem(name)
     if not own or own in others:
@@ -101,25 +100,21 @@ def _parts(path: str) -> list[str]:
 
 def _others(name: str) -> Words:
     """Return the words of a name that say more than which part of a dataset it is."""
-    return tuple(word for word in _words(name) if word not in _SPLITS and word not in _GENERAL)
+    return tuple(word for word in words_of(name) if word not in SIDES and word not in GENERAL)
 
 
 def _stem(name: str) -> Words:
     """Return those of `_others` that stand before the name of a split."""
-    return _others(" ".join(takewhile(lambda word: word not in _SPLITS, _words(name))))
+    return _others(" ".join(takewhile(lambda word: word not in SIDES, words_of(name))))
 
 
 def _any_word(path: str) -> Split:
     """Return the split that is named last: `train_test_split/train.csv` is for training."""
-    named = [word for word in _words(path) if word in _SPLITS]
+    named = [word for word in words_of(path) if word in SIDES]
     return _BESIDE_TRAIN.get(named[-1], Split.TRAIN) if named else Split.TRAIN
 
 
 def _last_word(path: str) -> Split:
     file = PurePosixPath(without_compression(path))
-    lasts = (word for name in (file.stem, *file.parent.parts) for word in _words(name)[-1:])
+    lasts = (word for name in (file.stem, *file.parent.parts) for word in words_of(name)[-1:])
     return next((_NAMES[word] for word in lasts if word in _NAMES), Split.TRAIN)
-
-
-def _words(name: str) -> list[str]:
-    return [word for word in re.findall(r"[^\W\d_]+", name.lower()) if word != "of"]  # as in test-00000-of-00001

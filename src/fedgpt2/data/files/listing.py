@@ -72,13 +72,13 @@ class Listing:
 
     def open(self, file: ListedFile, on_read: Callable[[int], None] = lambda _: None) -> IO[bytes]:
         """Open a file for reading; `on_read` gets the number of bytes whenever some were read."""
-        return io.BufferedReader(_Ranges(file, on_read), _REQUEST_BYTES if self.remote else 1 << 16)
+        return io.BufferedReader(Ranges(file, on_read), _REQUEST_BYTES if self.remote else 1 << 16)
 
 
-class _Ranges(io.RawIOBase):
+class Ranges(io.RawIOBase):
     """A seekable file that is read in ranges."""
 
-    def __init__(self, file: ListedFile, on_read: Callable[[int], None]) -> None:
+    def __init__(self, file: ListedFile, on_read: Callable[[int], None] = lambda _: None) -> None:
         self._file, self._on_read, self._place = file, on_read, 0
 
     def readable(self) -> bool:

@@ -7,6 +7,7 @@ from statistics import fmean
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.open_file import AS_TEXT, OpenFile
 from fedgpt2.data.formats.record_values import Columns, first_named, is_missing
+from fedgpt2.data.formats.split_column import names_sides
 from fedgpt2.errors import Remedy, UnreadableTextError
 
 SAMPLE_ROWS = 200  # records by which the column is chosen
@@ -90,7 +91,7 @@ def check_one_reading(file: OpenFile, columns: Columns) -> None:
     answer = first_named(filled, _RESULTS)
     system = first_named(filled, layouts.SYSTEM)
     if file.rules.rows_apart and not answer:
-        known = (system, *_candidates(columns))
+        known = (system, *_candidates(columns), *(name for name in filled if names_sides(name, columns[name])))
         answer = next((name for name in reversed(filled) if name not in known and "id" not in _words(name)), "")
     texts = [name for name in _candidates(columns) if name not in (answer, system)] if answer else []
     if len(texts) == 1:

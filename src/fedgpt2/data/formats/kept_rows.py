@@ -31,7 +31,8 @@ def kept_lines(file: OpenFile, batches: Iterable[Sequence[Document]]) -> Iterato
     yield _MAGIC
     for batch in chain(batches, [[]]):
         findings = file.further_rules, file.has_reasoning, file.has_free_header
-        part = _Part(batch, list(file.columns), list(file.layouts), *findings)
+        documents = [str(each) if isinstance(each, str) else each for each in batch]  # msgspec takes no subclass
+        part = _Part(documents, list(file.columns), list(file.layouts), *findings)
         yield json.dumps(msgspec.to_builtins(part)).encode() + b"\n"  # unlike msgspec, it takes lone surrogates
 
 

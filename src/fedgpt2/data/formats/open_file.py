@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 from pathlib import PurePosixPath
-from typing import IO, TypeVar
+from typing import IO, Any, Self, TypeVar
 
 from msgspec.structs import replace
 
@@ -16,11 +16,14 @@ from fedgpt2.config import DataSource
 from fedgpt2.data.formats.compression import ERRORS, decompressed, without_compression
 from fedgpt2.data.formats.encodings import decode, encoding_of, known_encoding
 from fedgpt2.data.formats.layouts import Layout, Turns
+from fedgpt2.data.formats.other_columns import others_of
+from fedgpt2.data.formats.record_values import Record
 from fedgpt2.data.formats.sheets.cells import ChosenSheet
+from fedgpt2.data.formats.split_column import HELD_OUT, SplitColumns, may_name_sides
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import CorpusError, Remedy, UnreadableTextError
-from fedgpt2.model.chat.messages import Chat
+from fedgpt2.model.chat.messages import Chat, Side
 
 LONGEST = 16_000_000  # characters of a record, and of a document that is kept in memory
 SEPARATOR = "<|endoftext|>"  # between two documents, in every format
@@ -49,13 +52,29 @@ class Numbered(list[_Record]):
 
 
 class RecordText(str):
-    """The text of a record at a protected site. Like a `Chat`, it knows the whole record."""
+    """The text of a record that has other columns, or is at a protected site. Its fields are those of a `Chat`."""
 
-    records: Sequence[Mapping[str, object]] = ()
+    __slots__ = ("others", "place", "records", "side")
+    place: str
+    records: Sequence[Record]
+    others: dict[str, Any]
+    side: Side
+
+    @classmethod
+    def of(cls, text: str, place: str, others: dict[str, Any], side: Side, records: Sequence[Record] = ()) -> Self:
+        """Return `text` with these fields."""
+        made = cls(text)
+        made.place, made.others, made.side, made.records = place, others, side, records
+        return made
 
 
-Document = str | Chat  # "" for a record without text
+Document = str | Chat  # a `RecordText`, or a bare string without other columns; "" for a record without text
 Batch = Sequence[Document] | LongDocument
+
+
+def is_marked_held_out(document: Document) -> bool:
+    """Whether the record of a document says that it is for validation or a test."""
+    return getattr(document, "side", "") in HELD_OUT
 
 
 class OpenFile:
@@ -84,6 +103,7 @@ class OpenFile:
         self.further_rules = False  # see `Reading`
         self.has_reasoning = False  # whether a column of reasoning is read
         self.has_free_header = False  # see `Reading`
+        self.split_columns = SplitColumns()
 
     def adapted(self, layout: Layout | Turns) -> Layout | Turns:
         """Return the layout by which its records are read. A subclass may change the one that the columns suggest."""
@@ -101,15 +121,34 @@ class OpenFile:
             ):
                 unread[name] += 1
 
-    def with_records(self, document: Document, *records: Mapping[str, object]) -> Document:
-        """Return a document that knows the `records` from which it was read, if the rules need that."""
-        if not self.rules.rows_apart:
-            return document
+    def place(self, number: int, line: int = 0) -> str:
+        """Name the place of a record by its `line`, or if that is unknown, by its `number`; both count from 1."""
+        return f"{'row' if self.sheet else 'line'} {line}" if line else f"record {number}"
+
+    def with_records(self, document: Document, place: str, read: Container[str], *records: Record) -> Document:
+        """Return a document with its place, its other columns and its side; at a protected site, with its `records`.
+
+        `read`: the columns of which it is made. Of several records, the first value of each other column counts, and
+        one that is held out takes the others with it.
+        """
+        others: dict[str, Any] = {}
+        side: Side = ""
+        for record in records:
+            if own := others_of(record, read):
+                others = own | others if others else own
+                side = side if side in HELD_OUT else self._side_of(own) or side
+        whole = records if self.rules.rows_apart else ()
         if isinstance(document, Chat):
-            return replace(document, records=records)
-        text = RecordText(document)
-        text.records = records
-        return text
+            return replace(document, place=place, records=whole, others=others, side=side)
+        return RecordText.of(document, place, others, side, whole) if others or whole else document
+
+    def _side_of(self, others: Record) -> Side:
+        if not any(map(may_name_sides, others)):
+            return ""
+        side = self.split_columns.side_of(others)
+        if not self.config.held_out:
+            self.split_columns.check(self.name, rows_apart=self.rules.rows_apart)
+        return side
 
     @cached_property
     def encoding(self) -> str:

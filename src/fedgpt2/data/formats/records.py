@@ -1,7 +1,7 @@
 """Make a document of each record of a file: a text, or a conversation. What a record has beside it is counted."""
 
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain, count, islice, repeat, starmap
 from typing import TypeVar
 
@@ -12,6 +12,7 @@ from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column
 from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.messages import joined, role_of
 from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile
+from fedgpt2.data.formats.other_columns import others_of
 from fedgpt2.data.formats.record_values import Columns, Record, as_text, is_missing
 from fedgpt2.data.formats.single_messages import Conversations, Turn, position_of
 from fedgpt2.errors import UnreadableTextError
@@ -54,8 +55,9 @@ def conversations_of(
     if isinstance(layout, Turns):
         yield from _grouped(file, layout, _placed(batches))
         return
+    read = frozenset(layout.columns)
     for batch in _placed(batches):
-        yield [file.with_records(_conversation(file, layout, place, row), row) for place, row in batch]
+        yield [_conversation(file, layout, place, row, read) for place, row in batch]
 
 
 def _placed(batches: Iterable[Sequence[_Record]]) -> Iterator[Iterable[tuple[_Place, _Record]]]:
@@ -64,11 +66,6 @@ def _placed(batches: Iterable[Sequence[_Record]]) -> Iterator[Iterable[tuple[_Pl
         places = zip(count(before + 1), batch.lines if isinstance(batch, Numbered) else repeat(0))
         yield zip(places, batch, strict=False)
         before += len(batch)
-
-
-def _named(file: OpenFile, place: _Place) -> str:
-    number, line = place
-    return f"{'row' if file.sheet else 'line'} {line}" if line else f"record {number}"
 
 
 def _columns(records: Sequence[Record]) -> Columns:
@@ -112,20 +109,18 @@ class _Reader:
         """Return the document of a record; "" if it has none. Raises UnreadableTextError."""
         if not isinstance(record, dict):
             return _bare(self._file, place, record)
-        return self._file.with_records(self._read(place, record), record)
-
-    def _read(self, place: _Place, record: Record) -> Document:
-        how = self._first
+        file, how = self._file, self._first
         if isinstance(how, str) and (text := record.get(how)) and isinstance(text, str):  # the usual case, kept fast
-            if len(record) > 1:
-                self._file.leave_out(record, (how,))
-            return text
-        how = how if self._fixed else self._own(record)
-        if isinstance(how, Layout):
-            self._file.leave_out(record, how.columns)
-            return _conversation(self._file, how, place, record)
-        self._file.leave_out(record, (how,))
-        return _text(self._file, f"{how} of record {place[0]}", record.get(how))
+            if len(record) == 1 and not file.rules.rows_apart:
+                return text
+        elif isinstance(how := how if self._fixed else self._own(record), Layout):
+            read = how.columns
+            file.leave_out(record, read)
+            return _conversation(file, how, place, record, read)
+        else:
+            text = _text(file, f"{how} of record {place[0]}", record.get(how))
+        file.leave_out(record, (how,))
+        return file.with_records(text, file.place(*place), (how,), record)
 
     def _own(self, record: Record) -> Layout | str:
         """Return the usual column or layout that this record has; else that of the first records."""
@@ -156,7 +151,7 @@ class _Reader:
 def _bare(file: OpenFile, place: _Place, value: object) -> Document:
     """Return the document of a record that is no object."""
     if isinstance(value, list) and isinstance(layout := find_layout(file, {_BARE: [value]}), Layout):
-        return _conversation(file, layout, place, {_BARE: value})
+        return file.with_records(_chat(file, layout, place, {_BARE: value}), file.place(*place), ())
     return _text(file, f"record {place[0]}", value)
 
 
@@ -172,7 +167,11 @@ def _text(file: OpenFile, what: str, value: object) -> str:
     )
 
 
-def _conversation(file: OpenFile, layout: Layout, place: _Place, record: Record) -> Document:
+def _conversation(file: OpenFile, layout: Layout, place: _Place, record: Record, read: Container[str]) -> Document:
+    return file.with_records(_chat(file, layout, place, record), file.place(*place), read, record)
+
+
+def _chat(file: OpenFile, layout: Layout, place: _Place, record: Record) -> Document:
     changes: set[str] = set()
     try:
         chat = layout.chat(record, changes)
@@ -181,9 +180,7 @@ def _conversation(file: OpenFile, layout: Layout, place: _Place, record: Record)
     file.changes.update(sorted(changes))
     if all(message.is_empty for message in chat.messages):
         return ""
-    return replace(
-        chat, messages=[_with_known_role(file, place, each) for each in chat.messages], place=_named(file, place)
-    )
+    return replace(chat, messages=[_with_known_role(file, place, each) for each in chat.messages])
 
 
 def _with_known_role(file: OpenFile, place: _Place, message: Message) -> Message:
@@ -201,13 +198,13 @@ def _with_known_role(file: OpenFile, place: _Place, message: Message) -> Message
         for meant in ("assistant", "user")
     )
     raise UnreadableTextError(
-        f"{file.name}: {_named(file, place)} has the unknown role {role[:40]}; learn its messages with {answers}, "
+        f"{file.name}: {file.place(*place)} has the unknown role {role[:40]}; learn its messages with {answers}, "
         f"or only read them with {asks}"
     )
 
 
 def _refusal(file: OpenFile, place: _Place, error: Exception) -> UnreadableTextError:
-    return UnreadableTextError(f"{file.name}: {_named(file, place)}: {error}; mend or remove it")
+    return UnreadableTextError(f"{file.name}: {file.place(*place)}: {error}; mend or remove it")
 
 
 def _turns(file: OpenFile, layout: Turns, batch: Iterable[tuple[_Place, object]]) -> list[tuple[_Place, Record]]:
@@ -231,12 +228,14 @@ def _by_id(
     file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]]
 ) -> Iterator[list[Document]]:
     rows = count()
+    read = frozenset(layout.columns)
     records: list[Record] = []  # only for a protected site
 
     def document(turns: Sequence[Turn], changes: set[str]) -> Document:
         file.changes.update(sorted(changes))
-        chat = Chat(joined(message for turn in turns for message in turn.messages), place=turns[0].place)
-        return file.with_records(chat, *(records[turn.row] for turn in turns if records))
+        chat = Chat(joined(message for turn in turns for message in turn.messages))
+        rows = (records[turn.row] if records else turn.others for turn in turns)
+        return file.with_records(chat, turns[0].place, read, *rows)
 
     with tempfile.TemporaryFile() as spare:
         conversations = Conversations(spare, layout.order)
@@ -245,7 +244,8 @@ def _by_id(
                 changes: set[str] = set()
                 if messages := _messages(file, layout, place, record, changes):
                     position = position_of(record.get(layout.order), layout.order)
-                    turn = Turn(next(rows), _named(file, place), messages, sorted(changes), position)
+                    others = others_of(record, read)
+                    turn = Turn(next(rows), file.place(*place), messages, sorted(changes), position, others)
                     conversations.add(layout.conversation(record), turn)
                     records += [record] * file.rules.rows_apart
             yield []  # a trial reads only the beginning of a file
@@ -272,7 +272,7 @@ def _by_roles(
     def finished() -> Document:
         file.changes.update(sorted(counted))
         counted.clear()
-        return file.with_records(Chat(joined(current), place=_named(file, start)), *records)
+        return file.with_records(Chat(joined(current)), file.place(*start), layout.columns, *records)
 
     for batch in chain([first], rest):
         ended: list[Document] = []

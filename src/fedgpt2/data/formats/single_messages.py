@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from itertools import pairwise
-from typing import IO
+from typing import IO, Any
 
 import msgspec
 
@@ -33,6 +33,7 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
     messages: Sequence[Message]
     changes: Sequence[str]  # see `messages_of`
     position: float | None  # see `position_of`
+    others: dict[str, Any]  # see `Chat`
 
 
 def position_of(value: object, column: str) -> float | None:

@@ -39,10 +39,14 @@ def documents_of_rows(file: OpenFile, names: Row, header: Row, rows: Rows) -> It
         )
         yield from conversations_of(file, layout, records)
         return
-    column = names.index(choose_column(file, columns))
-    for batch in _counted(file, batches, names, [names[column]]):
-        if file.rules.rows_apart:
-            yield [file.with_records(row[column], dict(zip(names, row, strict=False))) for row in batch]
+    read = [choose_column(file, columns)]
+    column = names.index(read[0])
+    for batch in _counted(file, batches, names, read):
+        if len(names) > 1 or file.rules.rows_apart:
+            yield [
+                file.with_records(row[column], file.place(0, line), read, dict(zip(names, row, strict=False)))
+                for row, line in zip(batch, batch.lines, strict=True)
+            ]
         else:
             yield [row[column] for row in batch]
 

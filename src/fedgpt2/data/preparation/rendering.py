@@ -4,11 +4,11 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 
-from fedgpt2.data.formats.open_file import Batch, Document, LongDocument, OpenFile
+from fedgpt2.data.formats.open_file import Batch, Document, LongDocument, OpenFile, is_marked_held_out
 from fedgpt2.data.held_out_rows import Keys, keys_of
 from fedgpt2.data.preparation.relatives import Exchange, exchanges_of
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
-from fedgpt2.model.chat.messages import ROLES, Chat, Use, system_of
+from fedgpt2.model.chat.messages import ROLES, Chat, Side, Use, system_of
 from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, Worker
 from fedgpt2.model.chat.template import ChatTemplate, VariableCount
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
@@ -34,6 +34,7 @@ class Rendered(str):
     turns: tuple[int, ...] = ()  # the end of each turn of the assistant, where the text may be cut
     exchanges: Sequence[Exchange] = ()  # only until it is in the spool
     keys: Keys = Keys(0, 0)  # likewise
+    side: Side = ""  # likewise
 
 
 class Renderer:
@@ -46,6 +47,7 @@ class Renderer:
         self.reason = ""  # of the first rejection
         self.left_out: Counter[str] = Counter()  # conversations beside the rejected ones, by reason
         self.systems: set[str] = set()  # the first two different system messages, with "" for none
+        self.marked_systems: set[str] = set()  # likewise, of the conversations that are marked as held out
         self._file = file
         self._variables = variables or VariableCount()
         self._worker = worker
@@ -119,8 +121,9 @@ class Renderer:
             else:
                 self._file.changes.update(remarks_on(chat, result, template))
                 self._variables.add(chat.variables, template.source)
-                if len(self.systems) < 2:
-                    self.systems.add(without_surrogates(system_of(chat)))
+                systems = self.marked_systems if is_marked_held_out(chat) else self.systems
+                if len(systems) < 2:
+                    systems.add(without_surrogates(system_of(chat)))
                 yield rendered(chat, result)
 
 
@@ -144,6 +147,7 @@ def rendered(chat: Chat, transcript: Transcript) -> Rendered:
     text.unwanted = spans(Use.UNWANTED)
     text.exchanges = exchanges_of(chat.messages)
     text.keys = keys_of(chat)
+    text.side = chat.side
     text.turns = tuple(each[-1][1] for each in transcript.answers.values())
     return text
 
@@ -172,5 +176,5 @@ def remarks_on(chat: Chat, transcript: Transcript, template: ChatTemplate) -> li
 def _characters(document: Document) -> int:
     if isinstance(document, str):
         return len(document) + 1
-    beside = [document.tools, *(message.further for message in document.messages)]
+    beside = [document.tools, document.others, *(message.further for message in document.messages)]
     return sum(len(message.content) + _MESSAGE_CHARACTERS for message in document.messages) + len(str(beside))

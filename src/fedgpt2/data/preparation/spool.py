@@ -24,7 +24,7 @@ from fedgpt2.data.files.listing import Listing
 from fedgpt2.data.files.opening import how_read, opened_file, with_sheets
 from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.encodings import with_line_feeds
-from fedgpt2.data.formats.open_file import LONGEST, SEPARATOR, LongDocument, OpenFile
+from fedgpt2.data.formats.open_file import LONGEST, SEPARATOR, LongDocument, OpenFile, is_marked_held_out
 from fedgpt2.data.formats.plain_text import separated
 from fedgpt2.data.formats.running_text import DOCUMENT_BYTES
 from fedgpt2.data.held_out_rows import Keys, SplitRule, text_key
@@ -46,12 +46,25 @@ ENTRY = np.dtype(
     [("offset", "<i8"), ("size", "<i8"), ("hash", "<u8"), ("split", "u1"), ("answered", "i1"), ("keys", "<u8", 2)]
 )
 _ENTRIES = 1 << 17  # of the index that are read at a time
+_MARKED = "that are marked as test or validation data"
+_ALL_MARKED = "rows that are marked as test or validation data count as data for training, since there is no other"
 
 _Spans = tuple[tuple[int, int], ...]
 _DECODER = msgspec.json.Decoder(tuple[_Spans, _Spans, tuple[int, ...]])
 
 Entries = NDArray[np.void]
 Progress = Callable[[float], None]  # gets the share of the work that is done, 0 to 1
+
+
+@dataclass(frozen=True)
+class _Marked:
+    """The documents of a file for training that its own columns mark as held out."""
+
+    file: str
+    columns: Sequence[str]
+    documents: range  # all of the file, in the index
+    count: int
+    systems: set[str]
 
 
 @dataclass
@@ -85,6 +98,7 @@ class Spool:
     variables: VariableCount = field(default_factory=VariableCount)
     systems: set[str] = field(default_factory=set)  # see `Renderer.systems`; of the files for training
     free_header: bool = False  # see `Reading`
+    _marked: list[_Marked] = field(default_factory=list)
 
     @property
     def system(self) -> str:
@@ -115,6 +129,7 @@ class Spool:
                 if listed.sheet:  # it was not read through `on_read`
                     on_read(listed.size)
                 self.titles += [file.name] * (split is not mentioned and not config.held_out)
+        self._settle_marks()
         self.text.flush()
 
     def entries(self) -> Iterator[tuple[int, Entries]]:
@@ -145,9 +160,18 @@ class Spool:
     def _add_file(self, file: OpenFile, size: int, split: Split, worker: Worker) -> None:
         before, kind, whole = (self.size, self.documents), format_of(file), blake3.blake3()
         renderer = Renderer(file, self.variables, worker)
+        heeds_marks, marked = split is Split.TRAIN and not file.config.held_out, 0
         for batch in renderer.texts(kind.read(file)):
             if isinstance(batch, LongDocument):
                 whole.update(self._add_long(batch.parts, split))
+            elif file.rules.drops_marked:
+                kept = [text for text in batch if not is_marked_held_out(text)]
+                self.left_out[_MARKED] += len(batch) - len(kept)
+                whole.update(self._add(*self._clean(file, kept), split))
+            elif heeds_marks and any(map(is_marked_held_out, batch)):
+                splits = [_split_of(text) for text in batch for _ in parts_of(text)]
+                marked += len(splits) - splits.count(Split.TRAIN)
+                whole.update(self._add(*self._clean(file, batch), splits) + bytes(splits))
             else:
                 whole.update(self._add(*self._clean(file, batch), split))
         self.further_rules |= file.further_rules
@@ -170,12 +194,37 @@ class Spool:
         self.rendered |= bool(renderer.conversations)
         self.left_out.update({REJECTED: renderer.rejected, **renderer.left_out})
         if split is Split.TRAIN:
-            self.systems |= renderer.systems
+            self.systems |= renderer.systems if marked else renderer.systems | renderer.marked_systems
+        if marked:
+            columns, documents = [*file.split_columns.holding_out], range(before[1], self.documents)
+            self._marked.append(_Marked(file.name, columns, documents, marked, renderer.marked_systems))
         self.unread += file.unread
         self.changes += file.changes
         # scheme 1 reads UTF-8 with a byte order mark rightly, and lists it as it is
         as_it_is = not file.compression and file.head.startswith("\ufeff".encode())
         self.clean_forms.append(tuple(sorted(file.clean_forms, key=lambda form: not as_it_is or form.size != size)))
+
+    def _settle_marks(self) -> None:
+        """Treat the marked documents like a file for validation; but as with files, some must be left to train on."""
+        if not self._marked:
+            return
+        if any(((part["split"] == Split.TRAIN) & (part["size"] > 0)).any() for _, part in self.entries()):
+            self.rule = SplitRule.TEXT
+            for each in self._marked:
+                by = " and ".join(each.columns)
+                self.held_out_files.append(f"{each.count:,} rows of {each.file} (by its column {by})")
+                self.unread -= Counter({column: self.unread[column] for column in each.columns})
+            return
+        for each in self._marked:
+            self.systems |= each.systems
+            self.changes[_ALL_MARKED] += each.count
+            for first in each.documents[::_ENTRIES]:
+                place = self.index.seek(first * ENTRY.itemsize)
+                raw = self.index.read(min(_ENTRIES, each.documents.stop - first) * ENTRY.itemsize)
+                entries = np.frombuffer(raw, dtype=ENTRY).copy()
+                entries["split"] = Split.TRAIN
+                self.index.seek(place)
+                self.index.write(entries.tobytes())
 
     def _clean(self, file: OpenFile, batch: Sequence[str]) -> tuple[list[bytes], dict[int, Keys]]:
         """Return documents as UTF-8, with LF line ends and divided at separators; b"" for one without text.
@@ -201,8 +250,8 @@ class Spool:
             encoded = [_spans(text) + raw for text, raw in zip(batch, encoded, strict=True)]
         return [b"" if text.isspace() else text for text in encoded], keys
 
-    def _add(self, documents: Sequence[bytes], keys: Mapping[int, Keys], split: Split) -> bytes:
-        """Append documents; returns their hashes."""
+    def _add(self, documents: Sequence[bytes], keys: Mapping[int, Keys], split: Split | Sequence[Split]) -> bytes:
+        """Append documents of one `split`, or each with its own; returns their hashes."""
         hashes = b"".join(map(_hash, documents))
         entries = np.empty(len(documents), dtype=ENTRY)
         entries["answered"] = [text[:1] == SPANS and (-1 if text.startswith(_UNANSWERED) else 1) for text in documents]
@@ -235,6 +284,10 @@ class Spool:
         self.size, self.documents = size, documents
         self.text.truncate(self.text.seek(size))
         self.index.truncate(self.index.seek(documents * ENTRY.itemsize))
+
+
+def _split_of(text: str) -> Split:
+    return Split[getattr(text, "side", "").upper() or "TRAIN"]
 
 
 def _hash(document: bytes) -> bytes:

@@ -12,7 +12,8 @@ have a copy in the assign pool, and:
 
 Large parquet files need less. Those of over 256 MB are read by row groups unless over 1 % of the first one's documents
 have separators or other line ends. Those larger than half the cache always are; test files are then left out, with
-a notice. In every scheme, a file of several documents is left out if it repeats an earlier one of its split, and a
+a notice. But no files are whose column `split` holds rows out.
+In every scheme, a file of several documents is left out if it repeats an earlier one of its split, and a
 damaged local file is refused.
 """
 
@@ -40,6 +41,7 @@ from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.columns import USUAL_NAMES, may_have_answers
 from fedgpt2.data.formats.open_file import SEPARATOR, LongDocument
 from fedgpt2.data.formats.parquet import SUFFIXES
+from fedgpt2.data.formats.split_column import may_name_sides
 from fedgpt2.data.held_out_rows import SplitRule
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool
 from fedgpt2.data.preparation.division import (
@@ -65,7 +67,7 @@ if TYPE_CHECKING:
 
 _LOGGER = logging.getLogger(__name__)
 
-_VERSION = 6  # of the readers and the prepared file; within a release, raise it if the same files would give another
+_VERSION = 7  # of the readers and the prepared file; within a release, raise it if the same files would give another
 _PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
@@ -203,8 +205,27 @@ class Files:
         for column in [self.config.column] if self.config.column else USUAL_NAMES:
             with suppress(UnreadableTextError):  # `_prepare` reads more, and names the cause if it cannot
                 groups = self.row_groups(column, only_training=only_training)
-                return groups if self.config.column or not may_have_answers(groups.unread()) else None
-        return None
+                break
+        else:
+            return None
+        is_plain = self.config.column or not may_have_answers(groups.unread())
+        return groups if is_plain and not self._has_marked_rows(groups) else None
+
+    def _has_marked_rows(self, groups: "ParquetSource") -> bool:
+        """Whether a column holds rows out, which pages of row groups cannot. Raises if nothing else can read them."""
+        from fedgpt2.data.row_groups.marked_rows import split_column_of  # imported here, as `open_parquet` is
+
+        if self.config.held_out or not any(map(may_name_sides, groups.unread())):
+            return False
+        name = f"{self._key}-marked"
+        if (column := self.store.get(_CHECKED, name)) is None:  # it is kept for starts without a network
+            self.store.put(_CHECKED, name, column := split_column_of(groups).encode())
+        if column and self.listing.remote and self.too_large:
+            raise CorpusError(
+                f"{self.listing.name}: its column {column.decode()} marks rows as held out, and to keep these apart, "
+                f"all files must be fetched into the cache; name fewer files, or set {self.larger_cache}"
+            )
+        return bool(column)
 
     @property
     def _passes_damage(self) -> bool:

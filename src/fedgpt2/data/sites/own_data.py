@@ -213,7 +213,8 @@ def _opened(config: DataSource, run: Manifest, tokenizer: Tokenizer, *, longest:
 
 
 def _whole(config: DataSource, template: ChatTemplate) -> PreparedSource:
-    return read_whole(Files.of(config, lambda _share: None, template), template)
+    files = Files.of(config, lambda _share: None, template)
+    return read_whole(files.by(replace(files.rules, drops_marked=not config.held_out)), template)
 
 
 def _names_held_out(config: DataSource) -> bool:

@@ -27,7 +27,7 @@ from fedgpt2.data.files.held_out_files import splits_in
 from fedgpt2.data.files.held_out_names import Split
 from fedgpt2.data.files.opening import check_files, how_read, opened_file, with_sheets
 from fedgpt2.data.formats import FORMATS, format_of
-from fedgpt2.data.formats.open_file import Document, LongDocument, OpenFile
+from fedgpt2.data.formats.open_file import Document, LongDocument, OpenFile, is_marked_held_out
 from fedgpt2.data.formats.record_values import Record, is_missing
 from fedgpt2.data.held_out_rows import draw_of, keys_of, text_key
 from fedgpt2.data.preparation.rendering import without_surrogates
@@ -44,6 +44,7 @@ PROTECTED_SHARE = 0.05  # of the units are held out; they decide nothing, and al
 _BREAKS = (rb"\n", rb" ", rb"[^\x80-\xbf]")  # before which text is cut, the best first
 _AROUND = 16  # bytes on each side of a break, whose hash decides whether it is used
 _TABLES = (".csv", ".tsv", ".tab", ".json", ".jsonl", ".ndjson")
+_MARKED = "rows are held out, as they are marked as test or validation data; --data.held_out none ignores that"
 
 
 @dataclass(frozen=True)
@@ -154,7 +155,8 @@ def read_units(config: DataSource) -> Units:
     """Read the files of a protected site. Raises CorpusError or UsageError.
 
     A unit is held out if a validation file has one of its rows. Without such files, it is if the hash of its person or
-    its question says so, at every site alike.
+    its question says so, at every site alike. It also is if a column such as `split` marks one of its rows; that does
+    not end the draws, or one row would decide the side of all others.
     """
     files = Files.of(config, lambda _share: None)
     rules = replace(files.rules, template=plain_template(), rows_apart=True)
@@ -191,13 +193,17 @@ class _Reader:
             )
         for batch in kind.read(file):
             for document in ["".join(batch.parts)] if isinstance(batch, LongDocument) else batch:
+                is_marked = is_marked_held_out(document) and not self._config.held_out
                 for row in _rows_of(document, has_reasoning_column=file.has_reasoning):
-                    self._add_row(row, file, split)
+                    self._add_row(row, file, is_named=is_marked or split is not Split.TRAIN)
+                if is_marked:
+                    self._changes[_MARKED] += 1
         self._readings[how_read(file, kind)] += 1
         self._unread += file.unread
         self._changes += file.changes
 
-    def _add_row(self, row: Row, file: OpenFile, split: Split) -> None:
+    def _add_row(self, row: Row, file: OpenFile, *, is_named: bool) -> None:
+        """`is_named`: whether the name of its file, or a column of its own, holds it out."""
         if column := self._config.person_column:
             place = row.content.place if isinstance(row.content, Chat) else f"the row {row.content[:40]!r}"
             key = _hash("person", person_of(row.records, column, f"{file.name}: {place}"))
@@ -209,7 +215,7 @@ class _Reader:
             self._records.add(row.record_key)
             self._further.add(row.records, file.unread)
         self._rows[key].append(row)
-        if draw_of(draw) < PROTECTED_SHARE if self._is_split_here else split is not Split.TRAIN:
+        if is_named or (self._is_split_here and draw_of(draw) < PROTECTED_SHARE):
             self._held_out.add(key)
 
     def units(self) -> Units:

@@ -3,12 +3,14 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import replace
 
 ROLES = frozenset({"system", "user", "assistant", "tool"})
+
+Side = Literal["", "train", "validation", "test"]  # of the split, as a record names it; "" if it does not
 
 
 class Use(Enum):
@@ -54,6 +56,8 @@ class Chat(msgspec.Struct, frozen=True):
     variables: dict[str, Any] = {}  # `chat_template_kwargs`, such as {"enable_thinking": False}
     place: str = ""  # in its file, such as "line 7"
     records: Sequence[Mapping[str, Any]] = ()  # from which it was read, with all columns; only at a protected site
+    others: dict[str, Any] = {}  # the values of the columns that are not read, as JSON has them
+    side: Side = ""
 
 
 def system_of(chat: Chat) -> str:

@@ -1,0 +1,52 @@
+"""Find out whether a column of parquet files marks rows as held out, since pages of whole row groups would mix them."""
+
+from collections.abc import Iterator
+from functools import partial
+
+import pyarrow
+import pyarrow.parquet as pq
+
+from fedgpt2.data.files.listing import ListedFile, Ranges
+from fedgpt2.data.formats.class_names import ClassNames
+from fedgpt2.data.formats.split_column import HELD_OUT, may_name_sides, side_named
+from fedgpt2.data.formats.typed_tables import first_line
+from fedgpt2.data.row_groups.source import ParquetSource
+from fedgpt2.errors import UnreadableTextError
+
+
+def split_column_of(groups: ParquetSource) -> str:
+    """Return a column that marks some of the rows as held out, but not all; "" if there is none.
+
+    Blocking. Raises CorpusError.
+    """
+    names = (name for footer in groups.probed_footers for name, _ in footer.columns if name != groups.column)
+    for column in filter(may_name_sides, dict.fromkeys(names)):
+        kinds = set()
+        for number in range(len(groups.shards.entries)):
+            kinds |= {side_named(value) in HELD_OUT for value in _values(groups, number, column)}
+            if len(kinds) > 1:
+                return column
+    return ""
+
+
+def _values(groups: ParquetSource, number: int, column: str) -> Iterator[object]:
+    """Yield the different values of each row group of a file. Only those are fetched that its footer does not tell."""
+    entry = groups.shards.entries[number]
+    metadata = groups.footer(number).metadata
+    paths = [metadata.schema.column(place).path for place in range(metadata.num_columns)]
+    if column not in paths:
+        yield None
+        return
+    content = Ranges(ListedFile(*entry, partial(groups.shards.read, entry)))
+    try:
+        table = pq.ParquetFile(content, metadata=metadata, pre_buffer=False)
+        classes = ClassNames.of(table.schema_arrow.metadata)
+        for group in range(metadata.num_row_groups):
+            known = metadata.row_group(group).column(paths.index(column)).statistics
+            if known and known.has_min_max and known.min == known.max and known.null_count == 0:
+                values = [known.min]
+            else:
+                values = table.read_row_group(group, [column], use_threads=False).column(0).unique().to_pylist()
+            yield from (classes.named(column, value) for value in values)
+    except (pyarrow.ArrowException, OSError, ValueError) as error:
+        raise UnreadableTextError(f"{entry.path}: its column {column} is damaged ({first_line(error)})") from error
