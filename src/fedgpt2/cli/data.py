@@ -26,6 +26,7 @@ from fedgpt2.config.defaults import resolve
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.epochs import buffer_pages
+from fedgpt2.data.example import example_of
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.preparation.prepared_file import PreparedSource
 from fedgpt2.data.preparation.user_files import Files, read_chats
@@ -33,10 +34,10 @@ from fedgpt2.data.row_groups.source import ParquetSource
 from fedgpt2.data.sites.own_data import report_on
 from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.data.sites.terms import RunTerms
-from fedgpt2.data.sources import divide, notices, open_source, split_notice
+from fedgpt2.data.sources import divide, is_local, notices, open_source, split_notice
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.model.tokenizer.interface import Tokens
+from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Deck
 from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.run.chat_template import new_template
@@ -68,6 +69,8 @@ def verify(settings: VerifySettings) -> int:
             print_notices(corpus)
         if split := split_notice(settings.data, corpus.source):
             _print_line("held out", split)
+        if is_local(settings.data, corpus.source):
+            _print_example(corpus.page_batch(Pool.ASSIGN, 0), corpus.tokenizer)
         _print_epoch(corpus, remote=settings.data.source == "refinedweb" or "hf://" in settings.data.source)
         if corpus.manifest.packed:
             _print_answers(settings.data, corpus.manifest.template)
@@ -92,6 +95,7 @@ def _verify_own(settings: VerifySettings) -> int:
     with closing(data):
         for line in report_on(data):
             print(escaped(line))
+        _print_example(data.sample(), data.tokenizer)
     if not settings.data.seq_len:
         print("the run's sequences may get another length, because it must suit all sites")
     return 0
@@ -187,6 +191,11 @@ def print_notices(corpus: Corpus) -> None:
     """Print how a user's files were read."""
     for line in () if corpus.source.attribution else notices(corpus.source):
         _print_line(*line.split(": ", 1))
+
+
+def _print_example(batch: Batch, tokenizer: Tokenizer) -> None:
+    if example := example_of(batch, tokenizer):
+        _print_line("example", example)
 
 
 def _print_answers(data: DataSource, template: ChatTemplate | None) -> None:

@@ -4,10 +4,8 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import groupby, pairwise
 from pathlib import Path
 
-import numpy as np
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text
@@ -16,6 +14,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.cli.command_settings import ShowSettings
 from fedgpt2.cli.data import describe, open_new, print_notices
 from fedgpt2.data.corpus import Corpus
+from fedgpt2.data.example import conversations_in
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.preparation.prepared_file import PreparedSource
 from fedgpt2.data.row_groups.source import ParquetSource
@@ -119,26 +118,24 @@ def _place(corpus: Corpus, page: int) -> tuple[Text, str]:
 
 def _lines(batch: Batch, tokenizer: Tokenizer) -> Iterator[Text]:
     """Yield the beginning of each sequence of plain text, or each conversation and what is learnt of it."""
-    for row, tokens in enumerate(batch.tokens.tolist()):
-        if batch.learnt is None or batch.starts is None:
-            yield Text(f"window {row}: {_words(tokens, tokenizer).strip()[:_EXCERPT]}…")
-            continue
-        for start, stop in pairwise([*np.flatnonzero(batch.starts[row]), len(tokens)]):
+    for row in range(len(batch)):
+        for spans in conversations_in(batch, row, tokenizer):
+            if not batch.is_masked:
+                yield Text(f"window {row}: {_words(spans[0].text).strip()[:_EXCERPT]}…")
+                continue
             line = Text(f"window {row}: ")
             answers = []
-            for is_learnt, places in groupby(range(start, stop), key=batch.learnt[row].tolist().__getitem__):
-                words = _shortened(_words([tokens[place] for place in places], tokenizer))
+            for text, is_learnt in spans:
+                words = _shortened(_words(text))
                 line.append(words, style="green underline" if is_learnt else "")
                 if is_learnt:
                     answers.append(f"«{words.strip()}»")
-            if answers:  # else it is padding
-                yield line
-                yield Text(f"  learnt: {' '.join(answers)}", style="green")
+            yield line
+            yield Text(f"  learnt: {' '.join(answers)}", style="green")
 
 
-def _words(tokens: list[int], tokenizer: Tokenizer) -> str:
-    """Decode tokens for one line of a terminal: white space and control characters become single spaces."""
-    text = tokenizer.decode(tokens).decode(errors="replace")
+def _words(text: str) -> str:
+    """Return a text for one line of a terminal: white space and control characters become single spaces."""
     return escaped(re.sub(r"[\s\x00-\x1f\x7f-\x9f]+", " ", text))
 
 

@@ -17,5 +17,6 @@ Beside that:
     evaluation_stream, ngrams        a whole data set to evaluate a model on, and the baselines for its loss
     sites/                           the data of a site
     reading_report                   the lines that tell a user what became of the documents
+    example                          what a model learns of one of them
     disk_cache, permutation          the cache of `--data.cache`, and the keyed shuffle
 """

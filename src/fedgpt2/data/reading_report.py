@@ -110,7 +110,7 @@ class Account(Struct, frozen=True, kw_only=True):
         columns = [f"{name[:40]} ({count:,} values)" for name, count in self.unread.items() if count]
         listed = ", ".join(columns[:_NAMED_COLUMNS])
         more = f" and {len(columns) - _NAMED_COLUMNS:,} more" * (len(columns) > _NAMED_COLUMNS)
-        return listed and f"{listed}{more}; --data.column names the text, or QUESTION,ANSWER"
+        return listed and f"{listed}{more}; --data.column names the text, and --data.question and --data.answer use any"
 
 
 def _some(files: Sequence[str], advice: str = "", kind: str = "files") -> str:

@@ -137,6 +137,12 @@ def notices(source: PageSource) -> list[str]:
     return [f"{subject}: {line}" for subject, line in lines.items() if line]
 
 
+def is_local(config: DataSource, source: PageSource) -> bool:
+    """Whether `source` has a user's own data, and its pages need no download."""
+    is_named = config.source in ("sample", "refinedweb") or "hf://" in config.source
+    return isinstance(source, PreparedSource) or not is_named
+
+
 def split_notice(config: DataSource, source: PageSource) -> str | None:
     """Return a line on what a typed `--data.held_out` does to this source, if that may surprise the user."""
     flag = f"--data.held_out {config.held_out}"

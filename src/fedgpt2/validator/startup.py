@@ -22,8 +22,10 @@ from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.example import example_of
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.preparation.spool import Progress
-from fedgpt2.data.sources import divide, notices, open_source, split_notice
+from fedgpt2.data.sources import divide, is_local, notices, open_source, split_notice
 from fedgpt2.errors import CheckpointError, FedGPT2Error, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, entered_off_loop, off_loop, until_stopped
 from fedgpt2.model.flat_state import FlatState
@@ -141,6 +143,10 @@ async def prepare_run(
         observer.explain(line)
     for line in notices(corpus.source):
         (observer.explain if line.startswith("packed: ") else observer.notice)(line)
+    if is_local(config.data, corpus.source):
+        batch = await off_loop(corpus.page_batch, Pool.ASSIGN, 0)
+        if example := await off_loop(example_of, batch, corpus.tokenizer):
+            observer.example(example)
     if split := split_notice(config.data, corpus.source):
         observer.notice(split)
     if overlap := await off_loop(overlap_notice, config, corpus):

@@ -149,6 +149,10 @@ class Live(Display, Observer):
         self._announced += map(cell_len, line.splitlines())
         self._unprinted.append(line)
 
+    def example(self, text: str) -> None:
+        """Print the example above the display."""
+        self.announce(f"example: {text}")
+
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Show the miner by its name."""
         with self._lock:

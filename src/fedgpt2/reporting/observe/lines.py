@@ -46,8 +46,10 @@ _FRIENDS_PHASES = {
 class Lines(RunView):
     """Writes a line for each event."""
 
-    def __init__(self, write: Callable[[str], None]) -> None:
+    def __init__(self, write: Callable[[str], None], *, is_private: bool = False) -> None:
+        """`is_private`: whether only the user can read what is written, so that it may quote their data."""
         super().__init__()
+        self._is_private = is_private
         self._write: Callable[[str], None] = lambda line: write(escaped(line, keep="\n"))
         self._written: dict[str, str] = {}  # the last one written, by hotkey
 
@@ -107,6 +109,11 @@ class Lines(RunView):
     def announce(self, line: str) -> None:
         """Write the line as it is."""
         self._write(line)
+
+    def example(self, text: str) -> None:
+        """Write the example, or else where to find it."""
+        elsewhere = "left out, because others may read this log; fedgpt2 data verify shows one"
+        self._write(f"example: {text if self._is_private else elsewhere}")
 
     def finished(self, end: RunEnd) -> None:
         """Write why the run has ended, the miners' places, and the line that `closing_line` returns."""

@@ -11,12 +11,13 @@ from fedgpt2.reporting.observe.json_lines import JsonLines
 from fedgpt2.reporting.observe.lines import Lines
 from fedgpt2.reporting.observe.observer import Both, Observer
 from fedgpt2.reporting.observe.safe_stream import SafeStream
+from fedgpt2.system.storage.private_output import is_private
 
 if TYPE_CHECKING:
     from rich.console import Console
 
 
-_FORMATS = {"auto": Lines, "lines": Lines, "json": JsonLines}
+_FORMATS = ("auto", "lines", "json")
 
 
 @contextmanager
@@ -64,7 +65,8 @@ def lines_for(stream: TextIO, format_: str) -> Observer:
     """Return an observer that writes a line per event, as text or JSON. Raises UsageError for an unknown format."""
     if format_ not in _FORMATS:
         raise UsageError(f"--log.format {format_}: no such format; one of {', '.join(_FORMATS)}")
-    return _FORMATS[format_](SafeStream(stream, sys.stderr).say)
+    write = SafeStream(stream, sys.stderr).say
+    return JsonLines(write) if format_ == "json" else Lines(write, is_private=is_private(stream))
 
 
 def _console(outlet: SafeStream) -> "Console | None":

@@ -154,6 +154,9 @@ class Observer:
         """Called with a line that the operator will need later, such as an address; by default it is a notice."""
         self.notice(line)
 
+    def example(self, text: str) -> None:
+        """Called with an example of what is learnt, which quotes the user's data; `event` is not called."""
+
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Called when a miner connects, with its name after `clean_name`, which may be empty; `event` is not called."""
 
@@ -203,6 +206,11 @@ class Both(Observer):
     def announce(self, line: str) -> None:
         """Pass on the line."""
         self.event("announce", line)
+
+    def example(self, text: str) -> None:
+        """Pass on the example."""
+        for observer in self._observers:
+            observer.example(text)
 
     def named(self, hotkey: Hotkey, name: str) -> None:
         """Pass on the name."""

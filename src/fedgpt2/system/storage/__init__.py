@@ -1,6 +1,7 @@
 """Files, locks and buffers.
 
 files          durable writes, private folders, and errors of the disk
+private_output whether others can read what is printed
 locks          locks of folders
 database       SQLite files
 file_systems   the kind of file system under a folder
