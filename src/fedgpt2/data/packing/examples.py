@@ -8,8 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fedgpt2.batch import Batch
+from fedgpt2.data.packing.long_texts import Piece, encoded_in_pieces
 from fedgpt2.data.preparation.rendering import Rendered
-from fedgpt2.model.tokenizer.interface import Offsets, Tokenizer, Tokens
+from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 
 
 @dataclass(frozen=True, eq=False)
@@ -38,35 +39,38 @@ def examples_of(
     end = tokenizer.end_of_text
     last = end  # of the plain text so far
     for texts, following in pairwise(chain(pages, [[""]])):
-        for place, (tokens, offsets) in enumerate(tokenizer.encode_with_offsets(texts)):
+        for place, pieces in enumerate(encoded_in_pieces(texts, tokenizer)):
             text = texts[place]
             if isinstance(text, Rendered):
-                yield _conversation(text, tokens, offsets, loss)
+                yield _conversation(text, pieces, loss)
             elif text:
+                tokens = np.concatenate([part for part, _ in pieces])
                 goes_on = place == len(texts) - 1 and following[0]
                 ids = [last if begin is None else begin, *tokens.tolist(), *([] if goes_on else [end])]
                 last = ids[-1]
                 yield Example(np.array(ids, dtype=tokens.dtype), np.arange(len(ids)) > 0)
 
 
-def _conversation(text: Rendered, tokens: Tokens, offsets: Offsets, loss: str) -> Example:
+def _conversation(text: Rendered, pieces: Iterable[Piece], loss: str) -> Example:
     """Mark the tokens that overlap an answer, as `return_assistant_tokens_mask` of transformers does."""
-    starts, stops = np.maximum.accumulate(offsets).T
-
-    def ended(character: int) -> int:
-        return int(stops.searchsorted(character, "right"))
-
-    def begun(character: int) -> int:
-        # some tokenisers trim offsets, so that a token of spaces seems to begin where it ends
-        return max(int(starts.searchsorted(character)), ended(character))
+    characters = np.array([*chain(*text.learnt, *text.unwanted, text.turns)], np.int64)
+    parts = []
+    ended = begun = np.zeros_like(characters)  # the number of tokens that have, at each of these characters
+    for tokens, offsets in pieces:
+        starts, stops = np.maximum.accumulate(offsets).T
+        ended = ended + stops.searchsorted(characters, "right")
+        begun = begun + starts.searchsorted(characters)
+        parts.append(tokens)
+    tokens = np.concatenate(parts)
+    # some tokenisers trim offsets, so that a token of spaces seems to begin where it ends
+    firsts, lasts = ended.tolist(), np.maximum(begun, ended).tolist()
 
     learnt = np.full(len(tokens), loss == "all")
-    for start, stop in text.learnt:
-        learnt[ended(start) : begun(stop)] = True
-    for start, stop in text.unwanted:
-        learnt[ended(start) : begun(stop)] = False
+    n_spans = len(text.learnt) + len(text.unwanted)
+    for span in range(n_spans):
+        learnt[firsts[2 * span] : lasts[2 * span + 1]] = span < len(text.learnt)
     learnt[:1] = False
-    return Example(tokens, learnt, [begun(turn) for turn in text.turns])
+    return Example(tokens, learnt, lasts[2 * n_spans :])
 
 
 def shortened(conversation: Example, room: int) -> Example:
