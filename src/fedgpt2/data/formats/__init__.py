@@ -4,7 +4,8 @@
     plain_text           documents between separators, or `running_text` in pieces; `token_files` are decoded to text
     json_values          JSON, and `json_lines`; `chat_exports` has those of ChatGPT and Claude
     delimited, workbook  CSV and spreadsheets, through `headers`, `sheets/`, `sheet_tables` and `text_tables`
-    parquet, arrow       through `typed_tables`; `arrow_batches` and `arrow_messages` bound the memory
+    parquet, arrow       through `typed_tables` and `arrow_values`; `arrow_batches` and `arrow_messages` bound the
+                         memory
     records              makes a document of each record, by its `columns` and the usual `layouts`
     other_columns        what a document keeps of the rest of its record; `split_column` finds its side there
     messages             reads a conversation's messages, with `tool_calls`; `single_messages` gathers them

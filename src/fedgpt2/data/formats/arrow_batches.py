@@ -1,6 +1,6 @@
 """Divide pyarrow's batches by the size of their values in Python, which a dictionary or a view may hide."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import numpy as np
@@ -36,20 +36,35 @@ def small_parts(file: OpenFile, batches: Iterable[Any]) -> Iterator[Any]:
             start = stop
 
 
-def sample_of(file: OpenFile, batches: Iterable[Any]) -> Columns:
-    """Return the first rows of the record batches: `SAMPLE_ROWS`, or fewer very large ones."""
+def sample_of(file: OpenFile, batches: Iterable[Any], values_of: Callable[[str, Any], list[object]]) -> Columns:
+    """Return the first rows of the record batches: `SAMPLE_ROWS`, or fewer very large ones.
+
+    `values_of` decodes an array of a named column.
+    """
     columns: dict[str, list[object]] = {}
     rows = 0
     size = 0.0
     for part in small_parts(file, batches):
         wanted = part.slice(0, SAMPLE_ROWS - rows)
-        for name, values in wanted.to_pydict().items():
-            columns.setdefault(name, []).extend(values)
+        for name, array in dict(zip(wanted.schema.names, wanted.columns, strict=True)).items():
+            columns.setdefault(name, []).extend(values_of(name, array))
         rows += wanted.num_rows
         size += _row_sizes(wanted).sum()
         if rows >= SAMPLE_ROWS or size >= _SAMPLE_BYTES:
             break
     return columns
+
+
+def long_row(batch: Any, most: int) -> int | None:  # noqa: ANN401
+    """Return the place of the first row of a batch with more than `most` characters; None if there is none."""
+    large = np.flatnonzero(_row_sizes(batch) > most).tolist()
+    return next((row for row in large if _characters(batch.slice(row, 1).to_pylist()) > most), None)
+
+
+def _characters(value: object) -> int:
+    if isinstance(value, dict | list | tuple):
+        return sum(map(_characters, value.values() if isinstance(value, dict) else value))
+    return len(value) if isinstance(value, str | bytes) else 1
 
 
 def _check_row(file: OpenFile, size: float) -> None:

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import count, repeat
 from typing import Any
 
-from fedgpt2.data.formats.arrow_batches import sample_of, small_parts
-from fedgpt2.data.formats.class_names import ClassNames
+from fedgpt2.data.formats.arrow_batches import long_row, sample_of, small_parts
+from fedgpt2.data.formats.arrow_values import ArrowValues, rows_of, stored_values
 from fedgpt2.data.formats.columns import (
     USUAL_NAMES,
     check_one_reading,
@@ -13,11 +13,13 @@ from fedgpt2.data.formats.columns import (
     find_layout,
     may_have_answers,
 )
-from fedgpt2.data.formats.open_file import Document, OpenFile
+from fedgpt2.data.formats.messages import SPEAKERS
+from fedgpt2.data.formats.open_file import LONGEST, Document, OpenFile, too_long
 from fedgpt2.data.formats.other_columns import is_bulk
-from fedgpt2.data.formats.record_values import Columns, Record
+from fedgpt2.data.formats.record_values import Columns, Record, as_text
 from fedgpt2.data.formats.records import conversations_of
 from fedgpt2.data.formats.split_column import may_name_sides
+from fedgpt2.errors import UnreadableTextError
 
 _Batches = Callable[[Sequence[str]], Iterable[Any]]  # names of columns -> pyarrow's batches of them
 
@@ -34,12 +36,12 @@ def table_documents(
     """
     table = _Table(file, schema, beginning, batches)
     kinds = table.kinds
-    strings = [name for name, kind in kinds.items() if "string" in kind and not _is_nested(kind)]
+    strings = [*filter(table.has_strings, kinds)]
     wanted = [file.config.column] if file.config.column else USUAL_NAMES  # of two with usual names, `content`
     named = [name for name in wanted if name in strings or kinds.get(name, "").endswith("binary")][:1]
     if not file.config.column and may_have_answers(kinds):
         named = []
-    first = table.sample(strings + [name for name in kinds if name.endswith("_id")] if named else list(kinds))
+    first = table.sample([*dict.fromkeys([*strings, *filter(table.may_tell_roles, kinds)])] if named else list(kinds))
     layout = None if named and file.config.column else find_layout(file, first)
     if layout and named:  # single messages, whose calls and weights the sample has left out
         file.layouts.clear()
@@ -50,7 +52,10 @@ def table_documents(
     shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
     if not file.config.column:
         check_one_reading(file, first)
-    yield from table.texts(choose_column(file, {named[0]: []} if named else shown, binary=True))
+    column = choose_column(file, {named[0]: []} if named else shown, binary=True)
+    if column not in kinds:
+        raise UnreadableTextError(f"{file.name}: no text column, it has {', '.join(shown)[:300]}")
+    yield from table.texts(column)
 
 
 class _Table:
@@ -59,35 +64,69 @@ class _Table:
     def __init__(self, file: OpenFile, schema: Any, beginning: _Batches, batches: _Batches) -> None:  # noqa: ANN401
         self.kinds = {field.name: str(field.type) for field in schema}
         self._file = file
-        self._classes = ClassNames.of(schema.metadata)
+        self._values = ArrowValues(schema)
         self._beginning = beginning
         self._batches = batches
 
     def sample(self, names: Sequence[str]) -> Columns:
         """Return the first values of some columns."""
-        columns = sample_of(self._file, self._beginning(names))
-        return {name: [self._classes.named(name, value) for value in values] for name, values in columns.items()}
+        return sample_of(self._file, self._beginning(names), self._values.of)
+
+    def has_strings(self, name: str) -> bool:
+        """Whether a column has strings, by its type or, where that is JSON, by its first values."""
+        kind = self.kinds[name]
+        if _is_nested(kind) or not ("string" in kind or "json" in kind):
+            return False
+        return not self._values.changes(name) or all(isinstance(each, str | None) for each in self.sample([name])[name])
+
+    def may_tell_roles(self, name: str) -> bool:
+        """Whether a column without strings may make single messages of a table's texts."""
+        return name.endswith("_id") or (name.lower() in SPEAKERS and self._values.changes(name))
 
     def records(self, read: Sequence[str]) -> Iterator[Sequence[Record]]:
         """Yield the rows in batches, with the columns to `read` and the others."""
+        before = 0
         for batch in self._counted(read):
-            yield _without_nulls(self._classes.in_rows(_with_doubles(batch).to_pylist()))
+            if (row := long_row(batch.select(range(len(read))), LONGEST)) is not None:
+                raise too_long(self._file.name, f"record {before + row + 1}")
+            before += batch.num_rows
+            yield rows_of(self._columns(batch, read))
 
     def texts(self, column: str) -> Iterator[Sequence[Document]]:
         """Yield the documents of a column in batches."""
-        file = self._file
+        file, read = self._file, [column]
         places = map(file.place, count(1))
-        for batch in self._counted([column]):
-            texts = [text or "" for text in batch.column(0).cast("large_string").to_pylist()]
-            if batch.num_columns == 1 and not file.rules.rows_apart:
+        for batch in self._counted(read):
+            if self._values.changes(column):
+                texts = [*map(as_text, self._values.of(column, batch.column(0)))]
+            else:
+                texts = [text or "" for text in batch.column(0).cast("large_string").to_pylist()]
+            if file.rules.rows_apart:
+                yield [*map(file.with_records, texts, places, repeat(read), self._stored_rows(batch))]
+            elif batch.num_columns > 1:
+                rows = rows_of(self._columns(batch.drop_columns(read), read))
+                yield [*map(file.with_records, texts, places, repeat(read), rows)]
+            else:
                 yield texts
-                continue
-            rows = _with_doubles(batch if file.rules.rows_apart else batch.drop_columns([column])).to_pylist()
-            yield [*map(file.with_records, texts, places, repeat([column]), map(self._with_sides, rows))]
 
-    def _with_sides(self, row: Record) -> Record:
-        """Name only the classes that may be sides: a protected site knows the record of a text by its stored values."""
-        return {name: self._classes.named(name, each) if may_name_sides(name) else each for name, each in row.items()}
+    def _columns(self, batch: Any, read: Sequence[str]) -> Columns:  # noqa: ANN401
+        columns: dict[str, Sequence[object]] = {}
+        for name, array in zip(batch.schema.names, batch.columns, strict=True):
+            try:
+                columns[name] = self._values.of(name, array)
+            except (ValueError, OverflowError):  # such as a date after the year 9999
+                if name in read or may_name_sides(name) or self._file.rules.rows_apart:
+                    raise
+                columns[name] = [None] * len(array)  # nothing is learnt from it, so the file is good without it
+        return columns
+
+    def _stored_rows(self, batch: Any) -> Sequence[Record]:  # noqa: ANN401
+        """Return the rows of texts as a protected site knows them in its account: classes are numbers, but sides."""
+        columns = {}
+        for name, array in zip(batch.schema.names, batch.columns, strict=True):
+            is_decoded = may_name_sides(name) or self.kinds[name] == "float"
+            columns[name] = self._values.of(name, array) if is_decoded else stored_values(array)
+        return rows_of(columns)
 
     def _counted(self, read: Sequence[str]) -> Iterator[Any]:
         """Yield batches of the columns `read` and then of the wanted others, whose rows are counted as left out."""
@@ -110,21 +149,6 @@ class _Table:
 def first_line(error: Exception) -> str:
     """Return the beginning of an error's message."""
     return (str(error).splitlines() or [type(error).__name__])[0][:200]
-
-
-def _with_doubles(batch: Any) -> Any:  # noqa: ANN401
-    """Widen columns of 32-bit floats by their digits, or 0.1 would become 0.10000000149011612."""
-    for place, field in enumerate(batch.schema):
-        if str(field.type) == "float":
-            batch = batch.set_column(place, field.name, batch.column(place).cast("string").cast("float64"))
-    return batch
-
-
-def _without_nulls(value: Any) -> Any:  # noqa: ANN401
-    """Remove the nulls with which Arrow gives each object of a column the keys of all others, such as arguments."""
-    if isinstance(value, dict):
-        return {key: _without_nulls(each) for key, each in value.items() if each is not None}
-    return [_without_nulls(each) for each in value] if isinstance(value, list) else value
 
 
 def _is_nested(kind: str) -> bool:

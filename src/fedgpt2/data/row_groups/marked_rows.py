@@ -7,7 +7,7 @@ import pyarrow
 import pyarrow.parquet as pq
 
 from fedgpt2.data.files.listing import ListedFile, Ranges
-from fedgpt2.data.formats.class_names import ClassNames
+from fedgpt2.data.formats.arrow_values import ArrowValues
 from fedgpt2.data.formats.split_column import HELD_OUT, may_name_sides, side_named
 from fedgpt2.data.formats.typed_tables import first_line
 from fedgpt2.data.row_groups.source import ParquetSource
@@ -40,13 +40,13 @@ def _values(groups: ParquetSource, number: int, column: str) -> Iterator[object]
     content = Ranges(ListedFile(*entry, partial(groups.shards.read, entry)))
     try:
         table = pq.ParquetFile(content, metadata=metadata, pre_buffer=False)
-        classes = ClassNames.of(table.schema_arrow.metadata)
+        decoder = ArrowValues(table.schema_arrow)
         for group in range(metadata.num_row_groups):
             known = metadata.row_group(group).column(paths.index(column)).statistics
             if known and known.has_min_max and known.min == known.max and known.null_count == 0:
                 values = [known.min]
             else:
                 values = table.read_row_group(group, [column], use_threads=False).column(0).unique().to_pylist()
-            yield from (classes.named(column, value) for value in values)
+            yield from decoder.decoded(column, values)
     except (pyarrow.ArrowException, OSError, ValueError) as error:
         raise UnreadableTextError(f"{entry.path}: its column {column} is damaged ({first_line(error)})") from error
