@@ -74,6 +74,8 @@ def open_source(
             config = replace(config, held_out=NO_FILES)
     files = Files.of(config, progress or (lambda _: None), template)
     files = files.by(replace(files.rules, split=split))
+    if manifest:  # it says which files are meant
+        files = replace(files, listing=replace(files.listing, doubt=""))
     return files.open() if manifest is None or manifest.packed else _nearest(files, manifest)
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.toml_file import read_toml
-from fedgpt2.data.formats import arrow_batches, format_of
+from fedgpt2.data.formats import arrow_batches, delimited, format_of
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat import render
@@ -95,6 +95,14 @@ def test_an_arrow_batch_is_measured_before_it_is_decompressed(column, options):
 
     file = file_of(content.replace(struct.pack("<q", len(LONG)), struct.pack("<q", 10**15)), "a.arrow")
     with pytest.raises(UnreadableTextError, match=r"1000\.0 TB of memory.*limit"):
+        list(format_of(file).read(file))
+
+
+def test_the_limit_holds_for_a_csv_row_of_many_lines(monkeypatch):
+    monkeypatch.setattr(delimited, "LONGEST", 100)
+    cell = '"' + "a line of text\n" * 4 + '"'
+    file = file_of(f"question,answer\nWhy?,So.\n{cell},{cell}\n", "a.csv")
+    with pytest.raises(UnreadableTextError, match="the row that begins in line 3 has more than"):
         list(format_of(file).read(file))
 
 

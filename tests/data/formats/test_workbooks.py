@@ -13,6 +13,8 @@ from pathlib import Path
 import openpyxl
 import pytest
 
+from fedgpt2.data.formats import workbook
+from fedgpt2.data.formats.sheets import markup
 from fedgpt2.data.formats.sheets.number_formats import NumberFormat
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.sites.protected_rows import read_units
@@ -118,6 +120,8 @@ def test_each_kind_of_workbook_gives_what_it_shows(suffix):
         ("h:mm", 0.604, "14:29"),
         ("mm:ss.0", 61.26 / 86400, "01:01.3"),
         ("0", 1234567890123456.0, "1234567890123456"),
+        ("0", 1.2e29, "12" + "0" * 28),
+        ("0.00%", -1e300, "-1" + "0" * 302 + ".00%"),
         ("[h]:mm", -1.5, "-36:00"),
         ("[$-1010809]d mmm", 45296.0, "5 Jan"),
         ("[mm]", 1.5, "2160"),
@@ -273,6 +277,30 @@ def test_a_flag_names_sheets_also_hidden_ones(tmp_path):
     assert "June, July" in refusal(file, sheet="April")
     with pytest.raises(UsageError, match="sheets May"):
         open_source(source(file, held_out="April"))
+
+
+def test_a_name_with_a_comma_names_no_other_sheet_in_any_workbook(tmp_path):
+    folder = tmp_path / "books"
+    folder.mkdir()
+    raw, cleaned, june = ([HEADER, *pairs(20 * n, 20 * n + 20)] for n in range(3))
+    file = saved(book_of(**{"May": raw, "May, cleaned": cleaned}), folder)
+    assert exchanges(file, sheet="May, cleaned") == as_pairs(cleaned[1:])
+    assert trained_orders(file, held_out="may, cleaned") == set(range(20))
+
+    saved(book_of(May=raw, June=june), folder, "b.xlsx")
+    assert trained_orders(folder, sheet="May, cleaned,June", held_out="off") == set(range(20, 60))
+
+
+def test_a_row_has_the_limit_of_every_format(tmp_path, monkeypatch):
+    monkeypatch.setattr(workbook, "LONGEST", 100)
+    file = saved(book_of(Data=[HEADER, ["Why?", "So."], ["x" * 60, "y" * 60]]), tmp_path)
+    assert "row 3 has more than" in refusal(file)
+
+
+def test_a_huge_cell_is_refused_before_it_is_in_memory(tmp_path, monkeypatch):
+    monkeypatch.setattr(markup, "_LONGEST_TEXT", 100_000)
+    cell = f'<c r="B2" t="inlineStr"><is><t>{"x" * 300_000}</t></is></c>'
+    assert "a cell has more than" in refusal(with_cell(tmp_path, cell))
 
 
 def test_sheets_that_describe_the_table_are_named_and_left_out(tmp_path):

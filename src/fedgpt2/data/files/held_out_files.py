@@ -1,4 +1,4 @@
-"""Decide which of the listed files and sheets are held out, by `--data.held_out` or else by their names."""
+"""Decide which of the listed files and sheets are held out, by `--data.held_out` or else by a card or their names."""
 
 from collections.abc import Callable, Sequence
 
@@ -6,7 +6,7 @@ from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.files.held_out_names import Split, matches, splits_of
 from fedgpt2.data.files.listing import ListedFile, Listing
-from fedgpt2.data.formats.workbook import names_sheet
+from fedgpt2.data.formats.sheets.names import named_sheets
 from fedgpt2.errors import UsageError
 
 
@@ -17,7 +17,13 @@ def splits_in(listing: Listing, config: DataSource) -> list[Split]:
         return [Split.VALIDATION if path in listing.validation else Split.TRAIN for path in paths]
     if config.held_out:
         return named_splits(listing.files, config.held_out)
-    return splits_with_sheets(listing.files, splits_of)
+    by_names = splits_with_sheets(listing.files, splits_of)
+    pairs = zip(listing.files, by_names, strict=True)
+    by_card = [
+        split if file.sheet and split is not Split.TRAIN else listing.splits.get(file.path, split)
+        for file, split in pairs
+    ]
+    return by_card if Split.TRAIN in by_card else by_names
 
 
 def splits_with_sheets(files: Sequence[ListedFile], rule: Callable[[Sequence[str]], list[Split]]) -> list[Split]:
@@ -31,7 +37,8 @@ def splits_with_sheets(files: Sequence[ListedFile], rule: Callable[[Sequence[str
 def named_splits(files: Sequence[ListedFile], held_out: str) -> list[Split]:
     """Return the splits of files and sheets by a value of `--data.held_out`. Raises UsageError if it is wrong."""
     paths = [file.path for file in files]
-    named = [bool(file.sheet and names_sheet(held_out, file.path, file.sheet.name)) for file in files]
+    places = named_sheets(held_out, [(file.path, file.sheet.name) for file in files if file.sheet])
+    named = [bool(file.sheet and (file.path, file.sheet.name) in places) for file in files]
     if held_out in (NO_FILES, OFF) or not any(named):
         sheets = ", ".join(dict.fromkeys(file.sheet.name for file in files if file.sheet))
         if sheets and held_out not in (NO_FILES, OFF) and not any(matches(path, held_out) for path in paths):

@@ -53,12 +53,19 @@ def splits_by_words(paths: Sequence[str]) -> list[Split]:
     return splits if Split.TRAIN in splits else [Split.TRAIN] * len(paths)
 
 
-def subsets_of(paths: Sequence[str]) -> list[str]:
-    """Return the folders that each have files for training of their own, as the subsets of a hub's dataset do."""
+def subsets_of(paths: Sequence[str], *, in_titles: bool) -> list[str]:
+    """Return the folders that each have files for training of their own, as the subsets of a hub's dataset do.
+
+    `in_titles`: whether `train` counts beside other words too, although it may then be a railway's.
+    """
+
+    def names_training(name: str) -> bool:
+        return bool(_TRAIN.intersection(words_of(name))) and (in_titles or not _others(name.partition(".")[0]))
+
     folders = set()
     for path in paths:
         parts = path.split("/")
-        named = (i for i, name in enumerate(parts) if _TRAIN.intersection(words_of(name)))
+        named = (i for i, name in enumerate(parts) if names_training(name))
         folders.add("/".join(parts[: next(named, 0)]))
     return sorted(folders - {""})
 

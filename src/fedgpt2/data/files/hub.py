@@ -9,10 +9,9 @@ import hashlib
 import json
 import logging
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from fnmatch import fnmatchcase
 from pathlib import PurePosixPath
 from time import monotonic, sleep
 from typing import Any, TypeVar
@@ -25,6 +24,7 @@ from huggingface_hub.errors import OfflineModeIsEnabled
 from huggingface_hub.utils import get_session, parse_ratelimit_headers
 
 from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.files.globs import matches_parts
 from fedgpt2.data.files.shards import Shards, fixed_folder, to_json
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.errors import CorpusError
@@ -78,7 +78,7 @@ class Hub:
         Size and SHA-256 come from the repository's Git LFS pointers. Raises CorpusError, also if no file matches.
         """
         files = self._tree(fixed_folder(PurePosixPath(pattern)))
-        matching = (file for file in files if _matches(str(file.get("path", "")).split("/"), pattern.split("/")))
+        matching = (file for file in files if matches_parts(str(file.get("path", "")).split("/"), pattern.split("/")))
         entries = sorted(_source_file(self.name, file) for file in matching)
         if not entries:
             raise CorpusError(f"{self.name}/{pattern}: the hub has no such file at this revision; {ADVICE}")
@@ -144,6 +144,14 @@ def hub_shards(hub: Hub, pattern: str, store: Store) -> Shards:
     return Shards(name, [SourceFile(*entry) for entry in json.loads(listing)], hub.read)
 
 
+def beginning(shards: Shards, file: SourceFile, size: int, store: Store) -> bytes:
+    """Return the first bytes of a small file, which are cached for starts without a network. Raises CorpusError."""
+    cached = f"{file.sha256[:32]}.{size}"
+    if (content := store.get("listings", cached)) is None:
+        store.put("listings", cached, content := shards.read(file, 0, min(size, file.size)) if file.size else b"")
+    return content
+
+
 def _commit(hub: Hub, store: Store) -> str:
     """Return the commit that the revision names, or last named if the hub cannot be reached. Raises CorpusError."""
     cached = f"{blake3.blake3(hub.name.encode()).hexdigest()[:32]}.commit"
@@ -158,15 +166,6 @@ def _commit(hub: Hub, store: Store) -> str:
     if commit != hub.revision:
         store.put("listings", cached, commit.encode())
     return commit
-
-
-def _matches(path: Sequence[str], pattern: Sequence[str]) -> bool:
-    """Whether the components of a path match those of a glob."""
-    if not pattern:
-        return not path
-    if pattern[0] == "**":
-        return any(_matches(path[skipped:], pattern[1:]) for skipped in range(len(path) + 1))
-    return bool(path) and fnmatchcase(path[0], pattern[0]) and _matches(path[1:], pattern[1:])
 
 
 def _source_file(name: str, entry: Mapping[str, Any]) -> SourceFile:

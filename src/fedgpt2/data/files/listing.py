@@ -4,8 +4,8 @@ import glob
 import io
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any
@@ -14,20 +14,14 @@ from urllib.parse import unquote
 from fedgpt2.config import DataSource, path_of
 from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.disk_cache import Store
-from fedgpt2.data.files.held_out_names import matches, subsets_of
+from fedgpt2.data.files.card import CARD, CARD_BYTES
+from fedgpt2.data.files.folders import Folder, folder_of
+from fedgpt2.data.files.held_out_names import Split, matches
 from fedgpt2.data.files.shards import Shards, fixed_folder, local_shards, read_range
 from fedgpt2.data.formats.sheets.cells import ChosenSheet
 from fedgpt2.errors import CorpusError, UsageError
 
 _HUB = re.compile(r"hf://datasets/([^/@]+/[^/@]+)(?:@(refs/convert/\w+|refs/pr/\d+|[^/]+))?(?:/(.*))?")
-# files in a folder that describe the text, or that other programs leave there
-_BESIDE = re.compile(
-    r"(readme|licen[cs]e)(\.\w+)?|(.*/)?(dataset_infos?\.json|dataset_dict\.json|_success|thumbs\.db|desktop\.ini)"
-    r"|(.*/)?(\.|__macosx/).*",
-    re.IGNORECASE,
-)
-_BESIDE_ARROW = re.compile(r"state\.json|cache-[0-9a-f]{16}.*\.arrow")  # in a folder of `save_to_disk`
-_BESIDE_TOKENS = re.compile(r"prepare\.py|input\.txt|readme\.md")  # nanoGPT's; the text has the held-out part too
 _REQUEST_BYTES = 4 << 20  # least bytes to fetch from the hub at once
 _RUN = "a run's directory"
 # The locks are made before any other file of their folders.
@@ -62,7 +56,8 @@ class Listing:
     beside: Sequence[str]  # what is no part of the text, such as README.md, each with the reason
     shards: Callable[[], Shards]  # the files with their SHA-256, for which local files must be read
     remote: bool = False
-    subsets: Sequence[str] = ()  # of a dataset that is named as a whole, each as a value of `--data.source`
+    doubt: str = ""  # see `Folder`
+    splits: Mapping[str, Split] = field(default_factory=dict)  # likewise
     validation: frozenset[str] = frozenset()  # paths of the `files` that `--data.held_out` names as a source of its own
 
     @property
@@ -150,34 +145,28 @@ def _local(source: str, path: Path, store: Store) -> Listing:
     own: dict[str, str] = {}
     found = _walk(root, own) if folder else _outside_own(root, glob.glob(pattern, root_dir=root, recursive=True), own)
     names = sorted({Path(name).as_posix() for name in found if (root / name).is_file()})
-    described = _described(names) if folder else set()
-    beside = [_not_data(name, (root / name).stat().st_size) for name in sorted(described)]
+    sorted_out = (
+        folder_of(source.rstrip("/"), names, partial(_local_card, root), is_published=False) if folder else Folder()
+    )
+    beside = [_not_data(name, (root / name).stat().st_size, why) for name, why in sorted_out.beside.items()]
     beside += (f"{name}/ ({what})" for name, what in sorted(own.items()))
-    names = sorted({*names} - described)
+    names = [name for name in names if name not in sorted_out.beside]
     if not names:
         hub = re.fullmatch(r"[\w-]+/[\w-]+", source) and not root.exists()
         raise CorpusError(f"{source}: names no file" + (f"; on the hub it is hf://datasets/{source}" if hub else ""))
     files = [local_file(name, root / name) for name in names]
     shards = partial(local_shards, source, root, names, store)
-    return Listing(
-        source, str(Path(glob.escape(str(root)), pattern)), "*.parquet" if folder else path.name, files, beside, shards
-    )
+    whole, summary = str(Path(glob.escape(str(root)), pattern)), "*.parquet" if folder else path.name
+    return Listing(source, whole, summary, files, beside, shards, doubt=sorted_out.doubt, splits=sorted_out.splits)
 
 
-def _described(names: Sequence[str]) -> set[str]:
-    """Return the paths of the files in a folder that are no part of the text."""
-    paths = [*map(PurePosixPath, names)]
-    saved = {path.parent for path in paths if path.suffix == ".arrow"} & {
-        path.parent for path in paths if path.name == "state.json"
-    }
-    of_arrow = {str(path) for path in paths if path.parent in saved and _BESIDE_ARROW.fullmatch(path.name)}
-    prepared = {path.parent for path in paths if path.name == "train.bin"}
-    of_tokens = {str(path) for path in paths if path.parent in prepared and _BESIDE_TOKENS.fullmatch(path.name)}
-    return of_arrow | of_tokens | {name for name in names if _BESIDE.fullmatch(name)}
+def _local_card(root: Path) -> bytes:
+    file = local_file(CARD, root / CARD)
+    return file.read(0, min(file.size, CARD_BYTES))
 
 
-def _not_data(path: str, size: int) -> str:
-    return f"{path} ({size:,} bytes, not data; a glob reads it)"
+def _not_data(path: str, size: int, why: str) -> str:
+    return f"{path} ({size:,} bytes, {why}; a glob reads it)"
 
 
 def _outside_own(root: Path, names: Sequence[str], own: dict[str, str]) -> Iterator[str]:
@@ -226,25 +215,30 @@ def local_file(name: str, path: Path) -> ListedFile:
 
 
 def _on_hub(config: DataSource, url: str, store: Store) -> Listing:
-    from fedgpt2.data.files.hub import Hub, hub_shards  # imported here, since importing huggingface_hub takes 0.3 s
+    from fedgpt2.data.files.hub import Hub, beginning, hub_shards  # imported here, since huggingface_hub takes 0.3 s
 
     if not (found := _HUB.fullmatch(url)):
         raise UsageError(f"--data.source {config.source}: write hf://datasets/OWNER/NAME[@REVISION][/GLOB]")
     repo, revision, pattern = found[1], unquote(found[2] or config.revision or "main"), (found[3] or "").strip("/")
     folder = not glob.has_magic(pattern) and not PurePosixPath(pattern).suffix[1:2].isalpha()
-    pattern = f"{pattern}/**".lstrip("/") if folder else pattern
-    shards = hub_shards(Hub(repo, revision), pattern, store)
+    shards = hub_shards(Hub(repo, revision), f"{pattern}/**".lstrip("/") if folder else pattern, store)
 
-    paths = [entry.path for entry in shards.entries]
-    described = _described(paths) | {path for path in paths if path.endswith(".py")} if folder else set()
-    entries = [entry for entry in shards.entries if entry.path not in described]
+    by_path = {entry.path: entry for entry in shards.entries}
+    sorted_out = Folder()
+    if folder:
+        sorted_out = folder_of(
+            url.rstrip("/"), [*by_path], lambda: beginning(shards, by_path[CARD], CARD_BYTES, store), is_published=True
+        )
+    entries = [entry for entry in shards.entries if entry.path not in sorted_out.beside]
     if not entries:
         raise CorpusError(f"{url}: has no data files; its conversion may: hf://datasets/{repo}@refs/convert/parquet")
     files = [ListedFile(*entry, partial(shards.read, entry)) for entry in entries]
-    beside = [_not_data(entry.path, entry.size) for entry in shards.entries if entry.path in described]
-    subsets = [] if found[3] else [f"{url}/{name}" for name in subsets_of([entry.path for entry in entries])]
+    beside = [_not_data(path, by_path[path].size, why) for path, why in sorted_out.beside.items()]
     chosen = partial(Shards, shards.name, entries, shards.read)
-    return Listing(shards.name, shards.name, shards.name, files, beside, chosen, remote=True, subsets=subsets)
+    name = shards.name
+    return Listing(
+        name, name, name, files, beside, chosen, remote=True, doubt=sorted_out.doubt, splits=sorted_out.splits
+    )
 
 
 def own_folder(folder: Path) -> str:

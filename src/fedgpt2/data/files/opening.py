@@ -13,6 +13,7 @@ from fedgpt2.data.files.refusal_advice import with_advice
 from fedgpt2.data.formats import format_of, workbook
 from fedgpt2.data.formats.open_file import Format, OpenFile, within_limits
 from fedgpt2.data.formats.sheets.cells import ChosenSheet, Grid, Sheet
+from fedgpt2.data.formats.sheets.names import Place
 from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.terminal import shell_flags
@@ -45,6 +46,13 @@ def with_sheets(listing: Listing, config: DataSource, rules: Rules) -> tuple[Lis
     def grid(listed: ListedFile, name: str) -> Grid:
         return sheets_of(listed)[name].grid()
 
+    def names_in(listed: ListedFile) -> list[Place]:
+        with opened_file(listing, listed, config, rules, lambda _: None) as file:
+            return [(listed.path, name) for name in sheets_of(listed)] if format_of(file) is workbook.FORMAT else []
+
+    books = [listed for listed in listing.files if workbook.may_be_one(listed.path, config)]
+    has_commas = "," in config.sheet + config.held_out  # which may belong to the name of a sheet in any workbook
+    places = [place for listed in books if has_commas for place in names_in(listed)]
     files: list[ListedFile] = []
     left_out: list[str] = []
     for listed in listing.files:
@@ -52,7 +60,7 @@ def with_sheets(listing: Listing, config: DataSource, rules: Rules) -> tuple[Lis
         if workbook.may_be_one(listed.path, config):  # other files are not opened, since they may be on the hub
             with opened_file(listing, listed, config, rules, lambda _: None) as file:
                 if format_of(file) is workbook.FORMAT:
-                    chosen, others = workbook.choose(file, sheets_of(listed))
+                    chosen, others = workbook.choose(file, sheets_of(listed), places)
                     left_out += others
         sheets = (replace(sheet, grid=partial(grid, listed, sheet.name)) for sheet in chosen)
         files += [replace(listed, sheet=sheet) for sheet in sheets] or [listed]

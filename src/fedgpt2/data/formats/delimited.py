@@ -168,6 +168,8 @@ def _rows(file: OpenFile, table: _Table) -> Iterator[tuple[int, Row]]:
             row, reader = taken[0].removesuffix("\n").split(table.delimiter), parse(feed())
         if row is None:
             return
+        if len(taken) > 1 and sum(map(len, row)) > LONGEST:  # a single line is measured when it is read
+            raise too_long(file.name, f"the row that begins in line {number}")
         if row:
             yield number, row
         number += len(taken)

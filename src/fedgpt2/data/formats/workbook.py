@@ -13,10 +13,12 @@ from zipfile import BadZipFile, ZipFile
 
 from fedgpt2.config import DataSource
 from fedgpt2.data.formats.compression import without_compression
-from fedgpt2.data.formats.open_file import AS_TEXT, Batch, Format, OpenFile
+from fedgpt2.data.formats.open_file import AS_TEXT, LONGEST, Batch, Format, OpenFile, too_long
 from fedgpt2.data.formats.sheet_tables import SheetTable, first_table, read_sheet
 from fedgpt2.data.formats.sheets import ods, xlsx
 from fedgpt2.data.formats.sheets.cells import ChosenSheet, Grid, Line, Sheet
+from fedgpt2.data.formats.sheets.markup import LongTextError
+from fedgpt2.data.formats.sheets.names import Place, named_sheets
 from fedgpt2.errors import Remedy, UnreadableTextError
 
 _SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
@@ -63,6 +65,8 @@ def _in_archive(file: OpenFile, archive: ZipFile) -> list[Sheet]:
 def _intact(file: OpenFile) -> Iterator[None]:
     try:
         yield
+    except LongTextError as error:
+        raise too_long(file.path, "a cell") from error
     except _DAMAGE as error:
         raise UnreadableTextError(
             f"{file.path}: not a workbook, or a damaged or locked one ({str(error)[:200] or type(error).__name__}); "
@@ -75,33 +79,30 @@ def _content(file: OpenFile, open_grid: Callable[[], Grid]) -> tuple[Iterator[Li
 
     def lines() -> Iterator[Line]:
         with _intact(file):
-            yield from grid.unmerged()
+            for line in grid.unmerged():
+                if sum(map(len, line.cells.values())) > LONGEST:
+                    raise too_long(file.name, f"row {line.number}")
+                yield line
 
     with _intact(file):
         grid = open_grid()
     return lines(), grid.hidden_columns
 
 
-def names_sheet(value: str, path: str, sheet: str) -> bool:
-    """Whether the value of a flag has the name of a sheet of the workbook `path`, alone or between commas.
+def choose(
+    file: OpenFile, sheets: Mapping[str, Sheet], beside: Sequence[Place] = ()
+) -> tuple[list[ChosenSheet], list[str]]:
+    """Return the sheets to read, and the others that have values, each with the reason.
 
-    >>> names_sheet("may, june", "a.xlsx", "June"), names_sheet("a.xlsx/May", "a.xlsx", "May")
-    (True, True)
+    `beside`: the sheets of the other workbooks, which a flag may name too. Raises UnreadableTextError.
     """
-
-    def listed(names: str) -> str:
-        return f",{','.join(part.strip() for part in names.casefold().split(','))},"
-
-    return any(listed(name) in listed(value) for name in (sheet, f"{path}/{sheet}"))
-
-
-def choose(file: OpenFile, sheets: Mapping[str, Sheet]) -> tuple[list[ChosenSheet], list[str]]:
-    """Return the sheets to read, and the others that have values, each with the reason. Raises UnreadableTextError."""
     config = file.config
-    named = [name for name in sheets if config.sheet and names_sheet(config.sheet, file.path, name)]
+    places = [*((file.path, name) for name in sheets), *beside]
+    wanted, held_out = (named_sheets(value, places) for value in (config.sheet, config.held_out))
+    named = [name for name in sheets if (file.path, name) in wanted]
     if config.sheet and not named:
         raise UnreadableTextError(f"{file.name}: no sheet {config.sheet}, it has {', '.join(sheets)[:300] or 'none'}")
-    named += [name for name in sheets if config.held_out and names_sheet(config.held_out, file.path, name)]
+    named += [name for name in sheets if (file.path, name) in held_out]
     reasons = {
         name: "not in --data.sheet" if config.sheet else "hidden"
         for name, sheet in sheets.items()

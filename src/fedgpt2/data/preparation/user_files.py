@@ -58,7 +58,6 @@ from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.terminal import shell_flags
 from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
@@ -71,7 +70,6 @@ _VERSION = 7  # of the readers and the prepared file; within a release, raise it
 _PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
-_NAMED_SUBSETS = 10
 _EXPANSION = 2  # text is at least so many times as large as its parquet files
 
 
@@ -102,7 +100,8 @@ class Files:
 
     def open(self) -> PageSource:
         """Open them for a new run. Raises ConversationsError if they have conversations, and there is no template."""
-        self._check_subsets()
+        if self.listing.doubt:
+            raise UnreadableTextError(f"{self.config.source}: {self.listing.doubt}")
         if self.template and (prepared := self._rendered._cached(self._rendered._key)):
             return prepared
         try:
@@ -153,16 +152,6 @@ class Files:
         shards = replace(shards, entries=[entry for entry in shards.entries if entry.path not in dropped])
         return open_parquet(shards, column, self.store, self.listing.summary, remote=self.listing.remote)
 
-    def _check_subsets(self) -> None:
-        subsets = self.listing.subsets
-        if len(subsets) > 1:
-            names = ", ".join(subset.rpartition("/")[2] for subset in subsets[:_NAMED_SUBSETS])
-            first = shell_flags({"--data.source": subsets[0]})
-            raise UnreadableTextError(
-                f"{self.config.source}: has {len(subsets):,} subsets, which may repeat each other ({names}"
-                f"{', …' * (len(subsets) > _NAMED_SUBSETS)}); choose one, such as {first}"
-            )
-
     @cached_property
     def _rendered(self) -> "Files":
         return self.by(replace(self.rules, template=self.template))
@@ -174,6 +163,7 @@ class Files:
         facts += [getattr(config, name) for name in READING if name not in ("source", "revision")]
         facts += [rules.cuts, rules.template and [rules.template.digest(), rules.split]]
         facts += [rules.split] * (rules.split is SplitRule.DRAW)  # no other rule concerns plain text
+        facts += sorted(self.listing.splits.items())
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
     @cached_property

@@ -5,10 +5,15 @@ from typing import IO
 from xml.etree.ElementTree import Element, TreeBuilder, XMLParser
 
 _BLOCK_BYTES = 1 << 15  # so few elements are freed before the garbage collector has to look at them again
+_LONGEST_TEXT = 80 << 20  # bytes between two tags; more than the longest record has in any script
+
+
+class LongTextError(Exception):
+    """A text is too long to be kept in memory."""
 
 
 def growing(stream: IO[bytes]) -> Iterator[tuple[Element, bool]]:
-    """Yield the root of an XML file after each block, and whether it is complete. Raises ParseError.
+    """Yield the root of an XML file after each block, and whether it is complete. Raises ParseError, LongTextError.
 
     Until it is, the last child of each element may lack its end. The caller deletes the elements that it has used.
     This takes half the time of `iterparse`, which passes every element through Python.
@@ -16,8 +21,12 @@ def growing(stream: IO[bytes]) -> Iterator[tuple[Element, bool]]:
     builder = TreeBuilder()
     document = builder.start("document", {})
     parser = XMLParser(target=builder)  # noqa: S314  (expat limits the expansion of entities, and fetches none)
+    untagged = 0
     with stream:
         while block := stream.read(_BLOCK_BYTES):
+            untagged = 0 if b"<" in block else untagged + len(block)
+            if untagged > _LONGEST_TEXT:
+                raise LongTextError
             parser.feed(block)
             if len(document):
                 yield document[0], False

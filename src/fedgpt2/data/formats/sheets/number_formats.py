@@ -7,7 +7,7 @@ date are those of the United States. The width of a column plays no part, as in 
 import math
 import re
 from datetime import datetime, timedelta
-from decimal import Decimal
+from decimal import Decimal, DefaultContext, localcontext
 from functools import lru_cache
 
 import xlfmt
@@ -41,6 +41,7 @@ _LANGUAGE = re.compile(r"\[\$-([^\]]*)\]")
 _ENGLISH = 9  # the last byte of Windows' numbers for its variants
 _OTHER_DIGITS = re.compile(r"\[(dbnum|natnum)", re.IGNORECASE)
 _DIGITS = 15  # that a spreadsheet keeps of a number
+_ALL_DIGITS = 310  # of the largest float; a sign of a format, such as %, adds at most two
 _SMALLEST = 1e-9  # that is written without an exponent
 _DAY = 86_400  # seconds
 _REMEMBERED = 1 << 14  # texts of each format
@@ -67,6 +68,9 @@ class NumberFormat:
         self._has_fractions = bool(re.search(r"s\]?\.0", symbols))
         if self._is_date:
             self._code = _with_literal_points(self._code)
+        self._precision = (
+            DefaultContext.prec if self._is_date else _ALL_DIGITS + 2 * len(code)
+        )  # xlfmt rounds within it
         self.of_number = general if self._is_general else lru_cache(_REMEMBERED)(self._of_number)
 
     def of_text(self, text: str) -> str:
@@ -97,7 +101,8 @@ class NumberFormat:
         value = Decimal(general(number))
         if self._is_date and not self._has_fractions:  # 14:29:45 shows as 14:29, which xlfmt would round up
             value = Decimal(round(number * _DAY) // self._step * self._step) / _DAY
-        shown = str(xlfmt.format_value(value, self._code, self._from_1904)).strip()  # the spaces only align it
+        with localcontext(prec=self._precision):
+            shown = str(xlfmt.format_value(value, self._code, self._from_1904)).strip()  # the spaces only align it
         return ShownTime(shown, (self._first_day + timedelta(number)).isoformat()) if self._is_date else shown
 
 
