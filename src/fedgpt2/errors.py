@@ -233,6 +233,12 @@ class Remedy(NamedTuple):
     setting: str
     value: str
     wording: str  # of the advice, with {} for flag and value
+    further: tuple[tuple[str, str], ...] = ()  # the settings and values that go with it
+
+    @property
+    def settings(self) -> dict[str, str]:
+        """All its settings, with their values."""
+        return {self.setting: self.value, **dict(self.further)}
 
 
 class UnreadableTextError(CorpusError):

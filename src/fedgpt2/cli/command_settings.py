@@ -122,6 +122,7 @@ class SampleSettings:
     prompts: str = setting("", "file with a prompt in each line or record; -: standard input")
     out: str = setting("", "write the --prompts and their texts to this file (.csv or .jsonl)")
     column: str = setting("", "column or key with the --prompts; empty: detect it", flag="data.column")
+    question: str = setting("", "each of the --prompts, with its columns in braces", flag="data.question")
     format: str = setting(
         "", "format of the --prompts, such as text, csv or jsonl; empty: detect it", flag="data.format"
     )

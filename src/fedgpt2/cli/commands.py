@@ -96,9 +96,9 @@ COMMANDS: Mapping[str, Command] = {
         "cli.train:run",
         "Train or fine-tune a language model on this machine's CPU or GPUs, and export the best weights.",
         "--data.source my.txt --model.init distilbert/distilgpt2",
-        shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.column data.seq_len data.held_out "
-        "run.patience data.sites data.person privacy.epsilon terms.answers data.share base.share validator.share_model "
-        "validator.relay",
+        shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.column data.question data.answer "
+        "data.seq_len data.held_out run.patience data.sites data.person privacy.epsilon terms.answers "
+        "data.share base.share validator.share_model validator.relay",
         brief="Train or fine-tune GPT-2, Llama, Qwen or another language model.",
     ),
     "invite": Command(
@@ -233,7 +233,8 @@ COMMANDS: Mapping[str, Command] = {
         "cli.data:verify",
         "Show the files and licence of a data set, count an epoch, and check the cache.",
         "--data.source sample",
-        shown="data.source data.column model.init data.sites data.person terms.answers terms.system pages",
+        shown="data.source data.column data.question data.answer model.init data.sites data.person "
+        "terms.answers terms.system pages",
     ),
     "data prefetch": Command(
         PrefetchSettings(),

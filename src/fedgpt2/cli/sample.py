@@ -44,7 +44,11 @@ def run(settings: SampleSettings) -> int:
         warn("no effect without --prompts: --out")
     out = table_path(settings.out, _SAMPLED) if settings.out and settings.prompts else None
     reading = DataSource(
-        column=settings.column, format=settings.format, encoding=settings.encoding, sheet=settings.sheet
+        column=settings.column,
+        question=settings.question,
+        format=settings.format,
+        encoding=settings.encoding,
+        sheet=settings.sheet,
     )
     prompts = prompts_in(settings.prompts, reading) if settings.prompts else []
 

@@ -4,6 +4,7 @@ The groups, which `setting_fields` beside this package declares:
 
     programs            all groups of each command
     data, model         the data set; the model and its adapters
+    column_text         the syntax of `--data.question` and `--data.answer`
     training            rounds, gradients, codecs, aggregation, optimizer and ranking
     run, output         folder, evaluations and checkpoints; live page, metrics and printed lines
     network, limits     wallet, addresses and subnet; what another machine may cost this one

@@ -3,6 +3,7 @@
 from dataclasses import KW_ONLY, dataclass, fields
 from typing import Self
 
+from fedgpt2.config.column_text import Placeholder, parts_of
 from fedgpt2.errors import UsageError
 from fedgpt2.setting_fields import Settings, auto, part_of, setting
 
@@ -29,6 +30,12 @@ class DataSource(Settings):
     cache: str = setting("~/.cache/fedgpt2", "cache folder for prepared and tokenised data")
     cache_gb: float = setting(20.0, "size limit of the cache, in GB; least recently used files are deleted", least=0.1)
     _: KW_ONLY
+    question: str = setting(
+        "",
+        r"the user's message, with columns in braces, such as '{question}\n{choices:letters}'",
+        note="It goes with `--data.answer`, in place of `--data.column`. See conversations.md.",
+    )
+    answer: str = setting("", "the answer to learn, with columns in braces, such as '{answers.text[0]}'")
     format: str = setting(
         "", "file format: text, jsonl, json, csv, tsv, xlsx, parquet, arrow or tokens; empty: detect it"
     )
@@ -52,10 +59,28 @@ class DataSource(Settings):
     )
 
     def __post_init__(self) -> None:
-        """Raise UsageError if `roles` has another form."""
+        """Raise UsageError if `roles`, `question` or `answer` has another form, or `column` is given too."""
         super().__post_init__()
         if not all(name and role for name, role in self.role_names.items()):
             raise UsageError(f"--data.roles {self.roles}: write pairs such as support=assistant,client=user")
+        if any(self.wordings) and self.column:
+            raise UsageError("--data.question and --data.answer take the place of --data.column; leave that out")
+
+    @property
+    def wordings(self) -> tuple[list[str | Placeholder], list[str | Placeholder]]:
+        """The parts of `question` and of `answer`."""
+        return parts_of(self.question, "--data.question"), parts_of(self.answer, "--data.answer")
+
+    @property
+    def has_wording(self) -> bool:
+        """Whether `question` or `answer` says how a record is read."""
+        return bool(self.question or self.answer)
+
+    @property
+    def wanted(self) -> str:
+        """The columns that `column`, `question` and `answer` name, between commas; empty if they are to be detected."""
+        paths = (part.path for parts in self.wordings for part in parts if isinstance(part, Placeholder))
+        return self.column or ",".join(paths)
 
     @property
     def person_column(self) -> str:
@@ -70,6 +95,7 @@ class DataSource(Settings):
 
 
 OF_MACHINE = ("cache", "cache_gb", "kept_rows")  # the fields of `DataSource` that no other machine needs
+OF_COLUMNS = ("column", "question", "answer")  # those that say which columns are read
 READING = tuple(each.name for each in fields(DataSource) if each.name not in OF_MACHINE)
 
 

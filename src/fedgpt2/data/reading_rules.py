@@ -25,6 +25,7 @@ class Rules:
     split: SplitRule = SplitRule.QUESTION
     rows_apart: bool = False  # for a protected site, where no record may decide what another one means
     drops_marked: bool = False  # whether rows that a column marks as held out are left out, as nothing is held out
+    only_prompts: bool = False  # whether the records need no answers
     passes_damage: bool = False  # whether local parquet files with damaged row groups are read, as those on the hub are
 
 

@@ -99,7 +99,7 @@ def _nearest(files: Files, manifest: Manifest) -> PageSource:
 
 def _readings(files: Files, manifest: Manifest) -> Iterator[Callable[[], PageSource]]:
     kind, _, column = manifest.source.partition(":")
-    if kind == "parquet" and files.config.column in ("", column):
+    if kind == "parquet" and files.config.column in ("", column) and not files.config.has_wording:
         if manifest.all_row_groups:
             yield lambda: files.row_groups(column, only_training=True).whole()
         yield partial(files.row_groups, column)

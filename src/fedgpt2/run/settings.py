@@ -46,6 +46,9 @@ _PAIRS = (_END, ("optimizer.warmup", "optimizer.warmup_tokens"))
 _OF_ADAMW = ("optimizer.lr", "optimizer.beta2", "optimizer.eps")
 _OF_PERIODS = ("ranking.period", "ranking.proof", "ranking.discount", "ranking.no_log_discount")
 _FOLLOWING = {  # if the user gives one of these, the others get their defaults again
+    "data.column": ("data.question", "data.answer"),
+    "data.question": ("data.column",),
+    "data.answer": ("data.column",),
     "followers.port": ("optimizer.decay",),
     "optimizer.batch": ("optimizer.critical_batch",),
     "optimizer.first_batch": ("optimizer.critical_batch",),

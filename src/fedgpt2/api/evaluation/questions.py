@@ -10,7 +10,7 @@ from fedgpt2.api.language_model import LanguageModel
 from fedgpt2.api.provenance import Origin
 from fedgpt2.api.settings import warn
 from fedgpt2.config import DataSource
-from fedgpt2.config.data import NO_FILES, OFF
+from fedgpt2.config.data import NO_FILES, OF_COLUMNS, OFF
 from fedgpt2.data.held_out_rows import Seen, Sides, keys_of
 from fedgpt2.data.preparation.prepared_file import PreparedSource
 from fedgpt2.data.preparation.user_files import Files, read_chats
@@ -68,11 +68,12 @@ def read_questions(
 def _whole(origin: Origin, source: DataSource, template: ChatTemplate) -> tuple[list[Chat], str]:
     if warning := origin.by_heart(source):
         warn(warning)
-    if origin.data and origin.data.column and not source.column:
+    if origin.data and origin.data.wanted and not source.wanted:
+        columns = {name: getattr(origin.data, name) for name in OF_COLUMNS}
         try:
-            chats, place = _read(replace(source, column=origin.data.column), template)
+            chats, place = _read(replace(source, **columns), template)
         except UnreadableTextError:
-            warn(f"{source.source} cannot be read by the columns of the training data, {origin.data.column}")
+            warn(f"{source.source} cannot be read by the columns of the training data, {origin.data.wanted}")
         else:
             if chats:
                 return chats, place

@@ -9,14 +9,14 @@ from msgspec import structs
 from fedgpt2.config import DataSource
 from fedgpt2.data.files.refusal_advice import with_advice
 from fedgpt2.data.formats import FORMATS, format_of
-from fedgpt2.data.formats.layouts import QUESTIONS
+from fedgpt2.data.formats.column_names import QUESTIONS
 from fedgpt2.data.formats.open_file import LongDocument, OpenFile, too_long, within_limits
 from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.template import plain_template
 
-_RULES = Rules(template=plain_template())
+_RULES = Rules(template=plain_template(), only_prompts=True)
 
 
 def as_chat(prompt: str) -> Chat:
@@ -36,11 +36,14 @@ def read_prompts(name: str, content: bytes, config: DataSource) -> tuple[list[Ch
             has_lines = _has_lines(file)
             prompts = list(_lines(file) if has_lines else _records(file))
     except UnreadableTextError as error:
+        worded = (remedy.value for remedy in error.remedies if remedy.setting == "question")
+        if not config.wanted and len(questions := [*dict.fromkeys(worded)]) == 1:
+            return read_prompts(name, content, replace(config, question=questions[0]))
         offered = (remedy.value for remedy in error.remedies if remedy.setting == "column")
-        if not config.column and (column := _asking(offered)):
+        if not config.wanted and (column := _asking(offered)):
             return read_prompts(name, content, replace(config, column=column))
         raise with_advice(error, file, lambda: io.BytesIO(content), len(content)) from error
-    if file.columns and not (config.column or _asking(file.columns)) and (column := _asking(file.unread)):
+    if file.columns and not (config.wanted or _asking(file.columns)) and (column := _asking(file.unread)):
         return read_prompts(name, content, replace(config, column=column))
     if not prompts:
         raise UnreadableTextError(f"{name}: has no prompts; write one in each line")
@@ -55,7 +58,7 @@ def _asking(columns: Iterable[str]) -> str | None:
 
 def _has_lines(file: OpenFile) -> bool:
     kind = format_of(file)
-    if file.config.format or file.config.column or kind.binary:
+    if file.config.format or file.config.wanted or kind.binary:
         return kind is FORMATS["text"]
     if kind in (FORMATS["csv"], FORMATS["tsv"]):  # short prompts with a comma look like a table
         return file.suffix not in (".csv", ".tsv", ".tab")

@@ -4,9 +4,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import IO, Any
 
+from fedgpt2.config.data import OF_COLUMNS
 from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.open_file import Document, LongDocument, OpenFile, within_limits
-from fedgpt2.errors import Remedy, UnreadableTextError
+from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.terminal import escaped, shell_flags
 
@@ -51,12 +52,23 @@ class _Trial:
         ways: dict[str, str] = {}  # of the remedies with one wording, only the first that works
         obstacle = ""
         for remedy in error.remedies:
-            if remedy.wording in ways or remedy.setting in changed:
+            if (
+                remedy.wording in ways
+                or remedy.setting in changed
+                or {remedy.setting, *changed} >= {"column", "question"}
+            ):
                 continue
-            settings = changed | {remedy.setting: remedy.value}
+            remedy_settings = remedy.settings
+            if self.file.rules.only_prompts:
+                remedy_settings.pop("answer", None)
+            flags = shell_flags({f"--data.{name}": value for name, value in remedy_settings.items()})
+            settings = changed | remedy_settings
+            if remedy.setting == "question" and self.file.config.column:
+                settings["column"] = ""
+                flags += " in place of --data.column"
             failure = self._failure(self.file.path, self.reopen, self.limit, settings)
             cause = str(failure).removeprefix(f"{escaped(self.file.name)}: ")
-            advice = remedy.wording.format(_flag(remedy))
+            advice = remedy.wording.format(flags)
             if failure is None and (other := self._harmed(settings)):
                 alike = f"give all files the same {remedy.setting}, or move this one away"
                 obstacle = obstacle or f"no setting suits both it and {other}: {alike}"
@@ -65,7 +77,7 @@ class _Trial:
             elif further := self.ways(failure, settings)[0]:
                 ways[remedy.wording] = f"{advice}, and then, for {cause}, {further[0]}"
             elif all(each.setting != remedy.setting for each in failure.remedies):
-                obstacle = obstacle or f"with {_flag(remedy)}: {cause}"
+                obstacle = obstacle or f"with {flags}: {cause}"
         return [*ways.values()], obstacle
 
     def _harmed(self, settings: dict[str, Any]) -> str | None:
@@ -84,11 +96,12 @@ class _Trial:
 
     def _failure(self, name: str, reopen: Reopen, limit: int, settings: dict[str, Any]) -> UnreadableTextError | None:
         """Read up to `limit` bytes of a file with other settings; return why that fails."""
+        needs_answers = settings.keys() & {*OF_COLUMNS} and not self.file.rules.only_prompts
         try:
             with reopen() as raw, within_limits(name):
                 file = self._opened(name, raw, settings)
                 for batch in format_of(file).read(file):
-                    if "column" in settings and not isinstance(batch, LongDocument):
+                    if needs_answers and not isinstance(batch, LongDocument):
                         _check_sound(file, batch)
                     for _ in batch.parts if isinstance(batch, LongDocument) else [batch]:
                         if not raw.closed and raw.tell() > limit:
@@ -107,7 +120,3 @@ def _check_sound(file: OpenFile, documents: Sequence[Document]) -> None:
         sound += "user" in said and "assistant" in said and said["user"] != said["assistant"]
     if 2 * sound < len(chats):
         raise UnreadableTextError(f"{file.name}: most records lack a question, or an answer that differs from it")
-
-
-def _flag(remedy: Remedy) -> str:
-    return shell_flags({f"--data.{remedy.setting}": remedy.value})

@@ -2,13 +2,17 @@
 
     open_file            what a format is, and the file that it reads, through `compression` and `encodings`
     plain_text           documents between separators, or `running_text` in pieces; `token_files` are decoded to text
-    json_values          JSON, and `json_lines`; `chat_exports` has those of ChatGPT and Claude
+    json_values          JSON, and `json_lines`; `chat_exports` unfolds those of ChatGPT, Claude and the like
     delimited, workbook  CSV and spreadsheets, through `headers`, `sheets/`, `sheet_tables` and `text_tables`
     parquet, arrow       through `typed_tables` and `arrow_values`; `arrow_batches` and `arrow_messages` bound the
                          memory
     records              makes a document of each record, by its `columns` and the usual `layouts`
     other_columns        what a document keeps of the rest of its record; `split_column` finds its side there
-    messages             reads a conversation's messages, with `tool_calls`; `single_messages` gathers them
+    own_words            `--data.question` and `--data.answer`, through `column_paths`; `column_advice` proposes them
+    record_values        parses the values of a record, with `printed_values`; `column_names` has the usual names
+    exchanges            gives roles to messages that have none
+    messages             reads a conversation's messages, with `tool_calls`; `single_messages` gathers them,
+                         and `message_trees` follows their replies
     unsuitable_files     refuses PDF, archives and the like
 
 If a reader comes to give other documents for a file that a release has taken, add its former rule to

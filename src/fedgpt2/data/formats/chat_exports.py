@@ -1,15 +1,48 @@
-"""Read the conversations that ChatGPT and Claude export, as records with a list of messages. No I/O."""
+"""Unfold JSON objects that hold their records at some depth, such as the exports of ChatGPT and Claude. No I/O."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
 
 
-def with_messages(record: object) -> object:
+def records_in(record: object) -> list[object]:
+    """Return the questions of an article of SQuAD, or the messages of a tree of OpenAssistant; else the one record."""
+    if not isinstance(record, dict):
+        return [record]
+    if "paragraphs" in record and (questions := _questions(record)):
+        return questions
+    if "message_tree_id" in record and isinstance(record.get("prompt"), dict):
+        return list(_replies(record["prompt"], {"message_tree_id": record["message_tree_id"], "parent_id": None}))
+    return [_with_messages(record)]
+
+
+def _questions(article: dict[str, Any]) -> list[object]:
+    """Return each question with the keys of its paragraph and of the article; none unless all have this form."""
+    questions: list[object] = []
+    for paragraph in article["paragraphs"] if isinstance(article["paragraphs"], list) else ():
+        match paragraph:
+            case {"qas": list(asked), **around} if all(isinstance(each, dict) for each in asked):
+                shared = {key: each for key, each in article.items() if key != "paragraphs"} | around
+                questions += [shared | each for each in asked]
+            case _:
+                return []
+    return questions
+
+
+def _replies(message: object, links: dict[str, object]) -> Iterator[object]:
+    if not isinstance(message, dict):
+        yield message
+        return
+    yield {key: each for key, each in message.items() if key != "replies"} | links
+    for reply in message.get("replies") or ():
+        yield from _replies(reply, links | {"parent_id": message.get("message_id")})
+
+
+def _with_messages(record: dict[str, Any]) -> object:
     """Return `{"messages": [...]}` for a conversation that ChatGPT or Claude has exported; any other record as it is.
 
     Only the texts that the user saw are kept: no attachments, no calls of tools, and no abandoned branches.
     """
-    if not isinstance(record, dict) or "text" in record:
+    if "text" in record:
         return record
     match record:
         case {"mapping": dict(nodes)} if nodes and all(isinstance(n, dict) and "parent" in n for n in nodes.values()):

@@ -1,79 +1,160 @@
 """Find the column with the text, or the columns with a conversation, among those of a file's records."""
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Sequence
-from statistics import fmean
 
-from fedgpt2.data.formats import layouts
+from fedgpt2.data.formats import column_advice, layouts
+from fedgpt2.data.formats.column_names import (
+    ANSWERS,
+    CHOSEN,
+    LISTS,
+    QUESTIONS,
+    REJECTED,
+    RESULTS,
+    SYSTEM,
+    USUAL_NAMES,
+    words_in,
+)
+from fedgpt2.data.formats.column_paths import listed
 from fedgpt2.data.formats.open_file import AS_TEXT, OpenFile
-from fedgpt2.data.formats.record_values import Columns, first_named, is_missing
+from fedgpt2.data.formats.own_words import Wording
+from fedgpt2.data.formats.record_values import (
+    Columns,
+    as_text,
+    first_named,
+    given,
+    is_missing,
+    is_prose,
+    parsed,
+    rows_of,
+)
 from fedgpt2.data.formats.split_column import names_sides
 from fedgpt2.errors import Remedy, UnreadableTextError
 
 SAMPLE_ROWS = 200  # records by which the column is chosen
-USUAL_NAMES = ("content", "text")
-_LEAST_CHARACTERS = 20  # of prose, on average
+_SAMPLE_CHARACTERS = 1 << 19  # a sample with fewer records has as many, unless it is the whole file
+_MOST_FRAMES = 4  # wordings around the values that a column repeats
 _DWARFED = 4  # a column is not advised beside a nested one that is so many times as large
 _MOST_TRIED = 3  # columns
 # Words in the names of columns
 _ASKING = {
-    *(*layouts.QUESTIONS, "q", "questions", "request", "message", "context", "passage", "system"),
+    *(*QUESTIONS, "q", "questions", "request", "message", "context", "passage", "system"),
     *("frage", "pregunta"),
 }
-_RESULTS = (*layouts.ANSWERS, "reply", "summary", "label", "intent", "class", "category", "sentiment")  # of a text
-_ANSWERING = {*layouts.ANSWERS, "a", "answers", "reply", "summary", "antwort", "respuesta", "réponse"}
+_ANSWERING = {*ANSWERS, "a", "answers", "reply", "summary", "antwort", "respuesta", "réponse"}
 _AS_PLAIN = "learn only the text with {}"
 _AS_ANSWERS = "read them as question and answer with {}"
 _GOOD = {"chosen", "preferred", "accepted", "good", "better", "best", "correct", "positive", "winner"}
 _BAD = {"rejected", "reject", "dispreferred", "bad", "worse", "worst", "wrong", "incorrect", "negative", "loser"}
 
 
-def find_layout(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turns | None:
-    """Return the layout of conversations that `--data.column` names, or that the columns have; tell it to `file`.
+def find_layout(
+    file: OpenFile, columns: Columns, *, has_only_text: bool = False
+) -> layouts.Layout | layouts.Turns | None:
+    """Return the layout of conversations that the settings name, or that the columns have; tell it to `file`.
 
-    Raises UnreadableTextError if they could mean something else too.
+    Raises UnreadableTextError if they could mean something else too. `has_only_text`: the format knows no lists.
     """
     layout: layouts.Layout | layouts.Turns | None
-    if file.config.column:
+    if file.config.has_wording:
+        layout = layouts.worded_layout(_wordings(file, columns, has_only_text=has_only_text), columns)
+    elif file.config.column:
         layout = layouts.named_layout(file.config.column, columns)
     else:
-        layout = layouts.turns_of(columns) or layouts.layout_of(columns)
-        if isinstance(layout, layouts.Layout):
-            _check_layout(file, layout, columns)
+        layout = _detected(file, columns)
     if layout is None:
         return None
     file.further_rules = True
     if isinstance(layout, layouts.Layout):
-        layout = layouts.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.column))
+        layout = layouts.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.wanted))
         file.has_reasoning |= bool(layout.reasoning)
-        if file.rules.rows_apart and "label" in map(str.lower, layout.marks):  # the other rows have decided that
-            raise UnreadableTextError(
-                f"{file.name}: a protected site does not guess whether the column label marks bad answers; if it "
-                "does, name it weight, and otherwise delete it"
-            )
+        check_marks(file, layout)
     shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns
     file.layouts.setdefault(" + ".join(shown))
     return file.adapted(layout)
 
 
+def check_marks(file: OpenFile, layout: layouts.Layout) -> layouts.Layout:
+    """Return `layout`. Raises UnreadableTextError at a protected site if other rows have decided what a mark means."""
+    if file.rules.rows_apart and "label" in map(str.lower, layout.marks):
+        raise UnreadableTextError(
+            f"{file.name}: a protected site does not guess whether the column label marks bad answers; if it "
+            "does, name it weight, and otherwise delete it"
+        )
+    return layout
+
+
 def may_have_answers(names: Iterable[str]) -> bool:
     """Whether the names of a table's columns leave it open that its text is more than plain text."""
-    return bool(first_named(names, (*_RESULTS, *layouts.CHOSEN, *layouts.LISTS)))
+    return bool(first_named(names, (*RESULTS, *CHOSEN, *LISTS, "answers", "answerkey", "choices")))
+
+
+def _detected(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turns | None:
+    """Return the usual layout of these columns; None for plain text. Raises UnreadableTextError."""
+    layout = layouts.turns_of(columns) or layouts.layout_of(columns)
+    if isinstance(layout, layouts.Layout):
+        _check_layout(file, layout, columns)
+    if layout:
+        return layout
+    sizes = [(len(values), _size(values)) for values in columns.values()]
+    may_go_on = any(rows >= SAMPLE_ROWS or size >= _SAMPLE_CHARACTERS for rows, size in sizes)
+    if may_go_on and (turns := layouts.turns_of(columns, min_roles=1)):  # its rows may be sorted by role
+        return turns
+    texts = [name for name in columns if name.lower() in USUAL_NAMES]
+    remedies = column_advice.proposals(columns)
+    if not texts:
+        lists = [name for name, values in columns.items() if layouts.holds_roleless(name, values)]
+        remedies += [
+            Remedy("column", name, "if it has questions and answers in turn, read it with {}") for name in lists
+        ]
+    if remedies:
+        remedies += [Remedy("column", name, _AS_PLAIN) for name in texts]
+        raise UnreadableTextError(f"{file.name}: has the columns {listed(columns)}", remedies=remedies)
+    return None
+
+
+def _wordings(file: OpenFile, columns: Columns, *, has_only_text: bool) -> tuple[Wording, Wording]:
+    """Return `--data.question` and `--data.answer` for these columns. Raises UnreadableTextError if they do not fit."""
+    config = file.config
+    if not config.question or not (config.answer or file.rules.only_prompts):
+        lacking = "answer" if config.question else "question"
+        values = [remedy.settings[lacking] for remedy in column_advice.proposals(columns)]
+        raise UnreadableTextError(
+            f"{file.name}: --data.question and --data.answer go together, and name its columns {listed(columns)}",
+            remedies=[Remedy(lacking, value, "add {}") for value in values],
+        )
+    # At a protected site, each cell stands for itself.
+    spelt = [
+        name for name, values in columns.items() if has_only_text and (file.rules.rows_apart or _are_nested(values))
+    ]
+    try:
+        question, answer = (Wording.of(parts, columns, spelt=spelt) for parts in config.wordings)
+    except ValueError as error:
+        raise UnreadableTextError(
+            f"{file.name}: {error}; name one of these in --data.question and --data.answer"
+        ) from error
+    return question, answer
+
+
+def _are_nested(values: Sequence[object]) -> bool:
+    return all(isinstance(parsed(value), list | dict) for value in given(values))
 
 
 def _check_layout(file: OpenFile, layout: layouts.Layout, columns: Columns) -> None:
     """Raise UnreadableTextError if a column beside the `layout` may be a part of it, or may rule rows out."""
     named = [*(name for name, _ in layout.roles), *filter(None, (layout.reasoning, layout.answer))]
     texts = [name for name in columns if name.lower() in USUAL_NAMES and _strings(columns[name])]
-    if texts and layout.answer:
+    if layout.answer and not layout.answers_by_calls:
+        _check_question(file, layout, columns, named)
+    if texts and layout.answer and not _repeats(texts[0], layout, columns):
         beside = [*named[:-1], texts[0], named[-1]]
+        remedies = [Remedy("column", ",".join(named), _AS_ANSWERS)]
+        if not _gives_away(texts[0], layout, columns):
+            remedies.append(Remedy("column", ",".join(beside), "add the text to the question with {}"))
         raise UnreadableTextError(
             f"{file.name}: has both {texts[0]} and {' + '.join(named)}",
-            remedies=[
-                Remedy("column", ",".join(named), _AS_ANSWERS),
-                Remedy("column", ",".join(beside), "add the text to the question with {}"),
-                Remedy("column", texts[0], _AS_PLAIN),
-            ],
+            remedies=[*remedies, Remedy("column", texts[0], _AS_PLAIN)],
         )
     if label := layouts.doubtful_label(layout, columns):
         raise UnreadableTextError(
@@ -82,17 +163,64 @@ def _check_layout(file: OpenFile, layout: layouts.Layout, columns: Columns) -> N
         )
 
 
+def _check_question(file: OpenFile, layout: layouts.Layout, columns: Columns, named: Sequence[str]) -> None:
+    """Raise UnreadableTextError if choices or a passage stand beside the question. `named`: see `_check_layout`."""
+    prompts = ["\n".join(_texts_in(row[name]) for name, _ in layout.roles) for row in rows_of(columns)]
+    if unread := column_advice.left_out(columns, layout.columns, prompts):
+        # The two flags would take the messages of a preference for text.
+        remedies = [] if layout.rejected else column_advice.proposals(columns)
+        joined = ",".join([*named[:-1], *unread, named[-1]])
+        remedies = remedies or [Remedy("column", joined, "add that to the question with {}")]
+        if column_advice.answers_are_texts(columns, layout.answer):
+            remedies.append(Remedy("column", ",".join(named), "leave that out with {}"))
+        raise UnreadableTextError(f"{file.name}: has {listed(unread)} beside {' + '.join(named)}", remedies=remedies)
+
+
+def _texts_in(value: object) -> str:
+    """Return all texts in a value, such as a list of messages, without the escapes of JSON."""
+    value = parsed(value)
+    if isinstance(value, dict | list):
+        return "\n".join(map(_texts_in, value.values() if isinstance(value, dict) else value))
+    return as_text(value)
+
+
+def _frames(text: str, layout: layouts.Layout, columns: Columns) -> list[str | None]:
+    """Return what each record's `text` has beside its prompt and its answer; None unless it has both, in this order."""
+    frames: list[str | None] = []
+    for row in rows_of(columns):
+        before, answer, after = as_text(row[text]).rpartition(as_text(row[layout.answer]).strip() or "\0")
+        asked = sorted((as_text(row[name]).strip() for name, _ in layout.roles), key=len, reverse=True)
+        has_both = answer and asked and asked[0] in before
+        for part in asked:
+            before = before.replace(part, "", 1)
+        if as_text(row[layout.answer]).strip():
+            frames.append(before + after if has_both else None)
+    return frames
+
+
+def _gives_away(text: str, layout: layouts.Layout, columns: Columns) -> bool:
+    frames = _frames(text, layout, columns)
+    return 2 * frames.count(None) < len(frames)
+
+
+def _repeats(text: str, layout: layouts.Layout, columns: Columns) -> bool:
+    """Whether a column only puts the same few words around the other columns, as Alpaca's `text` does."""
+    frames = Counter(_frames(text, layout, columns))
+    usual = sum(count for frame, count in frames.most_common(_MOST_FRAMES) if frame is not None)
+    return usual > 0.9 * frames.total()
+
+
 def check_one_reading(file: OpenFile, columns: Columns) -> None:
     """Raise UnreadableTextError if a table that has no usual layout has a text, and perhaps the answer to it.
 
     For a protected site, that may be any further column but an id: a run on the wrong reading would spend its budget.
     """
     filled = [name for name, values in columns.items() if not all(map(is_missing, values))]
-    answer = first_named(filled, _RESULTS)
-    system = first_named(filled, layouts.SYSTEM)
+    answer = first_named(filled, RESULTS)
+    system = first_named(filled, SYSTEM)
     if file.rules.rows_apart and not answer:
         known = (system, *_candidates(columns), *(name for name in filled if names_sides(name, columns[name])))
-        answer = next((name for name in reversed(filled) if name not in known and "id" not in _words(name)), "")
+        answer = next((name for name in reversed(filled) if name not in known and "id" not in words_in(name)), "")
     texts = [name for name in _candidates(columns) if name not in (answer, system)] if answer else []
     if len(texts) == 1:
         pair = ",".join(filter(None, (system, texts[0], answer)))
@@ -121,6 +249,14 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
     nested = [_size(values) for values in columns.values() if any(isinstance(each, dict | list) for each in values)]
     min_size = max(nested, default=0) / _DWARFED
     longest = [name for name in longest if not _is_bad(name) and _size(columns[name]) >= min_size]
+    if wanted and not fitting and (proposed := column_advice.proposals(columns)):
+        raise UnreadableTextError(
+            f"{file.name}: no text column {wanted}, it has {listed(columns)}",
+            remedies=[
+                *(Remedy("column", name, "choose one with {}") for name in longest if name.lower() == wanted.lower()),
+                *proposed,
+            ],
+        )
     likely = [name for name in longest if name.lower() == wanted.lower()] + longest[:_MOST_TRIED]
     remedies = [Remedy("column", name, "choose one with {}") for name in likely]
     if fitting:
@@ -139,22 +275,18 @@ def _question_and_answer(names: Sequence[str]) -> list[str]:
     stems = {re.sub(r"(\d+|[\W_][ab])$", "", name.lower()) or name for name in usable}  # a bare number is a place
     if len(stems) < len(usable):
         return []  # alternatives, such as response_a and response_b
-    answers = [name for name in usable if _words(name) & (_ANSWERING | _GOOD)]
-    answers = answers or [name for name in usable if not _words(name) & _ASKING]
-    if len(usable) == 2 and not any(_words(name) & (_ASKING | _ANSWERING | _GOOD) for name in usable):
+    answers = [name for name in usable if words_in(name) & (_ANSWERING | _GOOD)]
+    answers = answers or [name for name in usable if not words_in(name) & _ASKING]
+    if len(usable) == 2 and not any(words_in(name) & (_ASKING | _ANSWERING | _GOOD) for name in usable):
         return usable
     prompt = [name for name in usable if name not in answers]
-    if len(prompt) > 1 and not all(_words(name) & _ASKING for name in prompt):
+    if len(prompt) > 1 and not all(words_in(name) & _ASKING for name in prompt):
         return []  # one may be an explanation, which would give the answer away
     return prompt + answers if prompt and len(answers) == 1 else []
 
 
-def _words(name: str) -> set[str]:
-    return {*re.split(r"[\W\d_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())}
-
-
 def _is_bad(name: str) -> bool:
-    return name.lower() in layouts.REJECTED or bool(_words(name) & _BAD)
+    return name.lower() in REJECTED or bool(words_in(name) & _BAD)
 
 
 def _strings(values: Sequence[object]) -> list[str]:
@@ -170,14 +302,6 @@ def _candidates(columns: Columns) -> list[str]:
     usual = [name for name in columns if name.lower() in USUAL_NAMES]
     if usual or len(columns) == 1:
         return [name for name in usual if texts[name]] or usual or list(columns)
-    prose = [name for name, values in texts.items() if values and _is_prose(values)]
+    prose = [name for name, values in texts.items() if values and is_prose(values)]
     largest = max(columns, key=lambda name: _size(columns[name]), default=None)
     return prose if len(prose) > 1 or prose == [largest] else []  # not a title beside a list of paragraphs
-
-
-def _is_prose(values: Sequence[str]) -> bool:
-    """Whether most values have several words, or a script that may have no spaces, unlike ids, dates and URLs."""
-    wordy = sum(len(value.split(maxsplit=2)) > 2 or not value.isascii() for value in values)
-    return (
-        2 * wordy >= len(values) and fmean(len(value.encode(errors="replace")) for value in values) >= _LEAST_CHARACTERS
-    )

@@ -12,11 +12,12 @@ from statistics import fmean
 from typing import NamedTuple
 
 from fedgpt2.config import DataSource
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.column_names import USUAL_NAMES
+from fedgpt2.data.formats.column_paths import has_columns
+from fedgpt2.data.formats.columns import SAMPLE_ROWS
 from fedgpt2.data.formats.compression import without_compression
 from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_text, is_header
 from fedgpt2.data.formats.open_file import AS_TEXT, LONGEST, Document, Format, OpenFile, too_long
-from fedgpt2.data.formats.record_values import named_columns
 from fedgpt2.data.formats.text_tables import column_names, documents_of_rows
 from fedgpt2.errors import UnreadableTextError
 
@@ -70,7 +71,7 @@ def _recognises(delimiters: str, suffixes: Sequence[str], file: OpenFile) -> boo
     tables = [each for each in tables if len(each.header) > 1 and not each.first]
     tables = [each for each in tables if len(each.rows) >= _LEAST_ROWS or not file.is_short]
     if any(
-        each.names_text(file.config.column) and (each.regular or f"{each.delimiter} " not in line) for each in tables
+        each.names_text(file.config.wanted) and (each.regular or f"{each.delimiter} " not in line) for each in tables
     ):
         return True
     tables = [each for each in tables if each.regular and " " not in line]
@@ -88,8 +89,8 @@ def _table(file: OpenFile, delimiter: str, *, wide_title: bool = False) -> _Tabl
     rows = rows if file.is_short else rows[:-1] or rows  # the last one may be cut
     widths = Counter(map(len, reversed(rows)))
     width = widths.most_common(1)[0][0]
-    first, header = first_row(rows, width, file.config.column)
-    if lower := wide_title and below_wide_title(rows, [*numbered], first, file.config.column):
+    first, header = first_row(rows, width, file.config.wanted)
+    if lower := wide_title and below_wide_title(rows, [*numbered], first, file.config.wanted):
         first, header = lower
     width = len(header) or width
     regular = widths[width] >= _REGULAR * (len(rows) - first)
@@ -102,10 +103,10 @@ def _best_table(file: OpenFile, delimiters: str) -> _Table:
     tables = [_table(file, delimiter, wide_title=file.may_have_wide_title) for delimiter in delimiters]
     tables = [table for table in tables if table.width > 1]
     single = _table(file, _ONE_COLUMN)
-    pair = {name.strip() for name in file.config.column.split(",")}
+    wanted = file.config.wanted
     ranked = chain(
-        (table for table in tables if len(pair) > 1 and pair <= {*map(str.strip, table.header)}),
-        (table for table in (*tables, single) if table.names_text(file.config.column)),
+        (table for table in tables if "," in wanted and has_columns(wanted, table.header)),
+        (table for table in (*tables, single) if table.names_text(wanted)),
         (table for table in tables if table.header and table.regular),
         [single] if single.header and not {*single.header[0]} & {*delimiters} else [],
         (table for table in tables if table.regular),
@@ -125,10 +126,10 @@ def _with_free_header(file: OpenFile, tables: Sequence[_Table], best: _Table | N
     """Return the table whose first row is a header although it has more than names; None if `best` is as good."""
     if not is_named_table(file.name, file.config):
         return None
-    wanted = file.config.column
+    wanted = file.config.wanted
     if best and best.header and (best.width > 1 or best.names_text(wanted)):  # else that may be a title
         names = [name.strip() for name in best.header]
-        if not wanted or wanted in names or named_columns(wanted, names):
+        if not wanted or wanted in names or has_columns(wanted, names):
             return None
     for table in sorted(tables, key=lambda each: (each.first, -each.width)):
         first, *others = table.rows[table.first :]

@@ -3,14 +3,13 @@
 import re
 from collections.abc import Iterable, Sequence
 
-from fedgpt2.data.formats import layouts
-from fedgpt2.data.formats.columns import USUAL_NAMES
+from fedgpt2.data.formats.column_names import ANSWERS, CHOSEN, QUESTIONS, REJECTED, USUAL_NAMES
+from fedgpt2.data.formats.column_paths import has_columns
 from fedgpt2.data.formats.messages import CONTENTS, SPEAKERS
-from fedgpt2.data.formats.record_values import named_columns
 
 _NAME = re.compile(r"(?![\d\s.,+-]+$|.*\x22)(\S{1,40}( \S{1,20}){0,3}(?<![.!?]))?")
 _DATE = re.compile(r"\b(19|20)\d\d\b|\b\d\d?[./]\d\d?[./]\d\d\b")
-_KNOWN = {*layouts.QUESTIONS, *layouts.ANSWERS, *layouts.CHOSEN, *layouts.REJECTED, *SPEAKERS, *CONTENTS, "messages"}
+_KNOWN = {*QUESTIONS, *ANSWERS, *CHOSEN, *REJECTED, *SPEAKERS, *CONTENTS, "messages"}
 _MIN_ROWS = 5  # below the header, for their cells to be evidence
 _MIN_REPEATS = 5  # of each value in a column of categories, on average
 _MIN_EVIDENCE = 2
@@ -27,7 +26,7 @@ def has_text(row: Iterable[str]) -> bool:
 def first_row(rows: Sequence[Row], width: int, wanted: str) -> tuple[int, Row]:
     """Return the place of a table's first row among the first `rows`, and that row if it has only names.
 
-    Titles of one cell may stand above it. `width`: the cells of most rows. `wanted`: the value of `--data.column`.
+    Titles of one cell may stand above it. `width`: the cells of most rows. `wanted`: see `DataSource.wanted`.
     """
     top = rows[:_TITLE_ROWS]
     # a title has one cell with text, the first; a header may lack the name of an index
@@ -41,7 +40,7 @@ def first_row(rows: Sequence[Row], width: int, wanted: str) -> tuple[int, Row]:
 def below_wide_title(rows: Sequence[Row], numbers: Sequence[int], first: int, wanted: str) -> tuple[int, Row] | None:
     """Return what `first_row` does if its row `first` is only a title of several cells, such as a name and a date.
 
-    `numbers`: those of the `rows` in their file, which skip blank ones. `wanted`: the value of `--data.column`.
+    `numbers`: those of the `rows` in their file, which skip blank ones. `wanted`: see `DataSource.wanted`.
 
     >>> below_wide_title([["Support", "May 2027"], ["question", "answer"], ["Why?", "So."]], [1, 2, 3], 0, "")
     (1, ['question', 'answer'])
@@ -97,12 +96,12 @@ def _names_text(row: Row, wanted: str) -> bool:
 def _names_exchange(row: Row) -> bool:
     """Whether a row has the usual names of a question and its answer, or of a speaker and a message."""
     names = {cell.strip().lower() for cell in row}
-    pairs = (layouts.QUESTIONS, (*layouts.ANSWERS, *layouts.CHOSEN)), (SPEAKERS, CONTENTS)
+    pairs = (QUESTIONS, (*ANSWERS, *CHOSEN)), (SPEAKERS, CONTENTS)
     return any(names.intersection(one) and names.intersection(other) for one, other in pairs)
 
 
 def _has_columns(row: Row, wanted: str) -> bool:
-    return bool(named_columns(wanted, [cell.strip() for cell in row]))
+    return has_columns(wanted, [cell.strip() for cell in row])
 
 
 def _are_numbers(wanted: str) -> bool:
@@ -115,7 +114,7 @@ def looks_like_name(cell: str) -> bool:
 
 
 def is_header(first: Sequence[str], rows: Sequence[Sequence[str]], wanted: str) -> bool:
-    """Whether `first` names the columns of the `rows` below it. `wanted`: the value of `--data.column`.
+    """Whether `first` names the columns of the `rows` below it. `wanted`: see `DataSource.wanted`.
 
     >>> is_header(["question", "answer", "Was it helpful?"], [["Why?", "Because.", "yes"]], "")
     True
@@ -123,7 +122,7 @@ def is_header(first: Sequence[str], rows: Sequence[Sequence[str]], wanted: str) 
     names = [cell.strip() for cell in first]
     if _are_numbers(wanted):
         return False  # only the columns of a table without a header have numbers
-    if wanted and named_columns(wanted, names):
+    if wanted and has_columns(wanted, names):
         return True
     evidence = 0
     for place, name in enumerate(names):

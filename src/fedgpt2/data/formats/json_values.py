@@ -7,7 +7,8 @@ from itertools import chain, islice
 from typing import Any
 
 from fedgpt2.data.formats import layouts
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.column_names import USUAL_NAMES
+from fedgpt2.data.formats.columns import SAMPLE_ROWS
 from fedgpt2.data.formats.messages import as_turns
 from fedgpt2.data.formats.open_file import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile, is_too_long
 from fedgpt2.data.formats.records import documents_of
@@ -135,7 +136,7 @@ def _elements(values: _Values) -> Iterator[object]:
 
 def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
     """Return the records of an object that is a whole file: one record, or a table as pandas or an API writes it."""
-    column = file.config.column
+    column = file.config.wanted
     for name, value in whole.items():
         named = name == column if column else name.lower() in USUAL_NAMES
         if named and (isinstance(value, str) or _holds(value, str)):

@@ -2,60 +2,66 @@
 
 import dataclasses
 import os
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from fedgpt2.data.formats.column_names import (
+    ANSWERS,
+    CHOSEN,
+    CONTEXTS,
+    LISTS,
+    QUESTIONS,
+    REASONING,
+    REJECTED,
+    SYSTEM,
+    TOOLS,
+    USUAL_NAMES,
+    first_spelt,
+)
+from fedgpt2.data.formats.exchanges import in_exchanges, in_glaive_text, in_turn, is_pair
 from fedgpt2.data.formats.messages import (
     CONTENTS,
     MARKS,
     SPEAKERS,
     as_turns,
+    has_broken_turns,
     in_transcript,
+    is_in_parts,
     joined,
     messages_of,
     role_of,
 )
+from fedgpt2.data.formats.own_words import Wording
 from fedgpt2.data.formats.record_values import (
     Columns,
     Record,
     as_json,
     as_text,
     first_named,
+    given,
     is_missing,
     named_columns,
     parsed,
     truth,
 )
-from fedgpt2.data.formats.tool_calls import tools_of
+from fedgpt2.data.formats.tool_calls import calls_of, tools_of
 from fedgpt2.model.chat.messages import Chat, Message, Use
 from fedgpt2.model.chat.template import ChatTemplate
 
-# Names of columns, in any case; of several, the first counts.
-LISTS = ("messages", "conversations", "conversation", "chat", "dialogue", "dialog", "turns", "contents")
-SYSTEM = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
-QUESTIONS = ("instruction", "prompt", "question", "query", "problem", "input", "inputs", "user", "human")
-_CONTEXTS = ("input", "context")
-ANSWERS = ("output", "response", "completion", "answer", "solution", "target", "targets", "assistant")
-_REASONING = (
-    *("reasoning", "reasoning_content", "reasoning_trace", "thinking", "think", "thought", "thoughts", "rationale"),
-    *("cot", "complex_cot", "chain_of_thought"),
-)
-_SPELLINGS = ("{}", "{}_messages", "{}_response", "{}_answer", "{}_output", "{}_completion", "response_{}", "text_{}")
-CHOSEN = [name.format(word) for word in ("chosen", "preferred", "accepted") for name in _SPELLINGS]
-REJECTED = [name.format(word) for word in ("rejected", "non_preferred", "dispreferred") for name in _SPELLINGS]
-CHOSEN.append("response_j")  # as in stack-exchange-paired
-REJECTED.append("response_k")
 _RECORD_MARKS = (*MARKS, "desirable", "correct", "is_correct", "chosen", "accepted", "rejected")
-# These three also match in other spellings, such as "Conversation ID" and "conversationId".
+_IN_TURN = (*LISTS, "data", "utterances")  # in other columns, a list of texts is more likely one of paragraphs
+# These also match in other spellings, such as "Conversation ID" and "conversationId".
 _IDS = ("conversation_id", "dialog_id", "dialogue_id", "chat_id", "thread_id", "session_id", "conv_id", "ticket_id")
 _GROUPS = (*_IDS, "conversation", "dialog", "dialogue", "chat", "thread", "session")
 _ORDERS = (
     *("turn", "turn_id", "turn_index", "turn_number", "message_index", "message_number", "seq", "sequence"),
     *("timestamp", "created_at", "sent_at", "datetime", "time", "date"),
 )
+_PARENTS = ("parent_id", "parent_message_id", "parent", "reply_to", "reply_to_id", "in_reply_to", "in_reply_to_id")
+_OWN_IDS = ("message_id", "msg_id", "id")
+_TREES = ("message_tree_id", "tree_id", "root_id")
 _OF_A_MESSAGE = ("tool_calls", "tool_call_id", "function_call", "reasoning_content", "weight", "train", "loss")
 _BETWEEN = "\n\n"  # an instruction and its input
 _PREFERENCE = "rejected answers are left out"
@@ -76,12 +82,16 @@ class Layout:
     marks: tuple[str, ...] = ()  # false or 0 in one of these marks the record as bad; in `rejected`, true does
     reasoning: str = ""  # what the assistant thinks before the `answer`
     thinks_aloud: bool = False  # whether that becomes a part of the answer, since the template has no place for it
+    is_roleless: bool = False  # whether its column of messages may have a form of `exchanges`
+    answers_by_calls: bool = False  # whether the `answer` is a list of tool calls, as in xLAM
+    wordings: tuple[Wording, ...] = ()  # of the question and the answer, which then follow the `roles`
 
     @property
     def text_columns(self) -> list[str]:
         """The columns whose values become text."""
         prompt = (column for column, _ in self.roles)
-        return [*filter(None, (self.history, *prompt, self.reasoning, self.answer, self.tools))]
+        worded = dict.fromkeys(column for wording in self.wordings for column in wording.columns)
+        return [*filter(None, (self.history, *prompt, *worded, self.reasoning, self.answer, self.tools))]
 
     @property
     def columns(self) -> list[str]:
@@ -91,7 +101,11 @@ class Layout:
     def chat(self, record: Record, changes: set[str]) -> Chat:
         """Return the conversation of a record, and add to `changes` what the user should know. Raises ValueError."""
         messages = self._prompt(record, changes)
-        if self.answer:
+        if self.wordings:
+            question, answer = (wording.text(record) for wording in self.wordings)
+            messages += [Message("user", question)] * bool(question)
+            messages = [*map(Message.as_context, messages), Message("assistant", answer)]
+        elif self.answer:
             messages = self._answered(messages, record, changes)
         if self.reasoning and messages:
             messages[-1] = self._reasoned(messages[-1], as_text(record.get(self.reasoning)))
@@ -107,10 +121,10 @@ class Layout:
         for column, _ in self.roles:
             if request := _request(record.get(column)):
                 tools += tools_of(request.get("tools"))
-        given = record.get(self.variables) if self.variables else None
-        variables = {} if is_missing(given) else as_json(parsed(given))
+        stated = record.get(self.variables) if self.variables else None
+        variables = {} if is_missing(stated) else as_json(parsed(stated))
         if not isinstance(variables, dict):
-            raise ValueError(f"{self.variables} is no JSON object, but {given!r:.40}")
+            raise ValueError(f"{self.variables} is no JSON object, but {stated!r:.40}")
         return Chat(joined(messages), tools, variables)
 
     def _prompt(self, record: Record, changes: set[str]) -> list[Message]:
@@ -118,8 +132,10 @@ class Layout:
         joins = ""  # the role of the last message, if a further text of that role belongs to it
         for column, role in self.roles:
             value = record.get(column)
-            if role == "system" and isinstance(value, dict) and "parts" in value:  # Gemini's
-                value = value | {"role": role}
+            if role == "system":
+                value = self._system(value)
+            elif self.is_roleless and not _turns(value, any_role=True):
+                value = _with_roles(column, value) or value
             if listed := self._listed(value, changes, any_role=not role):
                 repeats = messages == listed[: len(messages)]  # as a column with the system message may
                 messages = listed if repeats else messages + listed
@@ -135,6 +151,15 @@ class Layout:
                 joins = role
         return messages
 
+    def _system(self, value: object) -> object:
+        """Return a system message that is in parts as a message, and any other value as it is."""
+        nested = parsed(value)
+        if isinstance(nested, dict) and "parts" in nested:  # Gemini's
+            return nested | {"role": "system"}
+        if is_in_parts(nested, needs_type=False):  # Anthropic's and Bedrock's
+            return {"role": "system", "content": nested}
+        return value.removeprefix("SYSTEM:").strip() if self.is_roleless and isinstance(value, str) else value
+
     def _answered(self, prompt: list[Message], record: Record, changes: set[str]) -> list[Message]:
         """Return the prompt as context, and the answer."""
         value = record.get(self.answer)
@@ -146,6 +171,8 @@ class Layout:
             value = value.lstrip() if isinstance(value, str) else value
         if value == [] and any(as_turns(record.get(column)) for column, _ in self.roles):
             value = None  # no messages, where otherwise the answer is an empty list
+        if self.answers_by_calls:
+            value = {"role": "assistant", "tool_calls": calls_of(value, changes)}
         answer = self._listed(value, changes) or [Message("assistant", _text(self.answer, value, changes))]
 
         said = {message.content.strip() for message in answer}
@@ -159,7 +186,7 @@ class Layout:
         elif not self.roles and (beginning := _shared_words(value, rejected)):  # TRL's implicit prompt
             prompt = [Message("user", beginning.rstrip())]
             answer = [Message("assistant", answer[0].content.removeprefix(beginning))]
-        return [replace(each, use=Use.CONTEXT) if each.use is Use.LEARNT else each for each in prompt] + answer
+        return [*map(Message.as_context, prompt), *answer]
 
     def _reasoned(self, answer: Message, thought: str) -> Message:
         """Return the answer with the reasoning of its record, unless it already has some."""
@@ -175,10 +202,10 @@ class Layout:
         pairs = parsed(record.get(self.history))
         messages = self._listed(pairs, changes)
         if not messages and not is_missing(pairs):
-            if not isinstance(pairs, list) or not all(map(_is_pair, pairs)):
+            turns = in_exchanges(pairs)
+            if turns is None:
                 raise ValueError(f"{self.history} is no list of [question, answer], but {pairs!r:.40}")
-            for question, answer in pairs:
-                messages += [Message("user", as_text(question)), Message("assistant", as_text(answer))]
+            messages = [message for turn in turns for message in messages_of(turn, changes)]
         return messages
 
     def _listed(self, value: object, changes: set[str], *, any_role: bool = False) -> list[Message]:
@@ -196,16 +223,22 @@ class Turns:
     group: str  # the column that tells conversations apart; empty if there is none
     further: tuple[str, ...]  # such as tool_calls and weight
     order: str = ""  # the column with the number or the time of a message within its conversation
+    own: str = ""  # the column with the id of a message,
+    parent: str = ""  # and that with the id of the one to which it replies
 
     @property
     def columns(self) -> list[str]:
         """The columns that it reads."""
-        return [*filter(None, (self.group, self.order, self.speaker, self.content, *self.further))]
+        return [
+            *filter(None, (self.group, self.own, self.parent, self.order, self.speaker, self.content, *self.further))
+        ]
 
     def messages(self, record: Record, changes: set[str]) -> list[Message]:
         """Return the messages of a record; none for a blank one. Raises ValueError."""
         turn = {"role": record.get(self.speaker), "content": record.get(self.content)}
         further = {name.lower(): value for name, value in record.items() if name.lower() in _OF_A_MESSAGE}
+        if self.parent and any(truth(value) for name, value in record.items() if name.lower() == "deleted"):
+            further["weight"] = 0
         return messages_of(turn | further, changes) if any(turn.values()) else []
 
     def conversation(self, record: Record) -> str:
@@ -218,7 +251,7 @@ def layout_of(columns: Columns) -> Layout | None:
     lists = [name for name, values in columns.items() if _holds_turns(values) and name.lower() not in REJECTED]
     system = first_named(columns, SYSTEM)
     question = first_named(columns, QUESTIONS)
-    context = first_named(columns.keys() - {question}, _CONTEXTS)
+    context = first_named(columns.keys() - {question}, CONTEXTS)
     chosen = first_named((name for name in columns if not _holds_marks(columns[name])), CHOSEN)
     answer = chosen or first_named(columns, ANSWERS)
     others = [name for name in lists if name not in (system, answer)]
@@ -237,13 +270,44 @@ def layout_of(columns: Columns) -> Layout | None:
         _holds_questions(columns[answer]) if answer in lists else chosen and _implies_prompt(columns, chosen)
     ):
         return _layout(columns, roles, answer)
+    if answer or first_named(columns, USUAL_NAMES):
+        return None
+    calls = first_named(columns, ("answers",))
+    if question and calls and first_named(columns, TOOLS) and _holds_calls(columns[calls]):
+        return dataclasses.replace(_layout(columns, [*roles, (question, "user")], calls), answers_by_calls=True)
+    whole = first_named(columns, LISTS)
+    if whole and not first_named(columns, ("reply", "summary")) and _is_surely_roleless(whole, columns, system):
+        return dataclasses.replace(_layout(columns, [*roles, (whole, "")], ""), is_roleless=True)
     return None
+
+
+def holds_roleless(column: str, values: Sequence[object]) -> bool:
+    """Whether most values of a column are lists of exchanges, or of texts that may be questions and answers in turn."""
+    filled = [value for value in map(parsed, given(values)) if value != []]
+    found = [_with_roles(column, value) or [] for value in filled if isinstance(value, list)]
+    usable = [
+        len(turns) == 1 or any(turn["content"] for turn in turns if turn["role"] == "assistant") for turns in found
+    ]
+    return 2 * sum(usable) > len(filled)
+
+
+def worded_layout(wordings: tuple[Wording, ...], columns: Columns) -> Layout:
+    """Return the layout of `--data.question` and `--data.answer`, with the system message and tools beside them."""
+    read = {column for wording in wordings for column in wording.columns}
+    others = {name: values for name, values in columns.items() if name not in read}
+    system = first_named(others, SYSTEM)
+    layout = _layout(others, [(system, "system")] if system else [], "")
+    history = first_named((name for name, values in others.items() if _holds_nested(values)), ("history",))
+    return dataclasses.replace(layout, history=history, wordings=wordings)
 
 
 def named_layout(wanted: str, columns: Columns) -> Layout | None:
     """Return the layout that `--data.column` names: a column of messages, or several, the last with the answer."""
     if wanted in columns:
-        return _layout(columns, [(wanted, "")], "") if _holds_turns(columns[wanted]) else None
+        is_roleless = not _holds_turns(columns[wanted])
+        if is_roleless and not holds_roleless(wanted, columns[wanted]):
+            return None
+        return dataclasses.replace(_layout(columns, [(wanted, "")], ""), is_roleless=is_roleless)
     names = named_columns(wanted, columns)
     if len(names) < 2:
         return None
@@ -259,7 +323,7 @@ def with_reasoning(layout: Layout, columns: Columns, template: ChatTemplate | No
         return layout
     named = [column for column, _ in layout.roles[1:]]
     texts = [name for name in columns if name != layout.answer and not _holds_marks(columns[name])]
-    reasoning = first_named(named if is_named else texts, _REASONING)
+    reasoning = first_named(named if is_named else texts, REASONING)
     if not reasoning:
         return layout
     knows_it = template and knows_reasoning(template)
@@ -270,7 +334,7 @@ def with_reasoning(layout: Layout, columns: Columns, template: ChatTemplate | No
 def governs_rows(name: str) -> bool:
     """Whether a column of this name marks bad answers, or tells to which conversation a message belongs."""
     is_mark = name.lower() in _RECORD_MARKS and name.lower() not in ("label", *CHOSEN, *REJECTED)
-    return is_mark or bool(_first_spelt([name], _IDS))
+    return is_mark or bool(first_spelt([name], (*_IDS, *_PARENTS)))
 
 
 def knows_reasoning(template: ChatTemplate) -> bool:
@@ -283,22 +347,22 @@ def thinking_aloud(answer: Message, thought: str) -> Message:
     return replace(answer, content=f"<think>\n{thought}\n</think>\n\n{answer.content}")
 
 
-def turns_of(columns: Columns) -> Turns | None:
+def turns_of(columns: Columns, *, min_roles: int = 2) -> Turns | None:
     """Return the columns of records that are single messages of a user and an assistant; None for other records."""
     speaker = first_named(columns, SPEAKERS)
     content = first_named(columns, CONTENTS)
     roles = {role_of(each) or str(each) for each in columns.get(speaker, ()) if not is_missing(each)}
-    if not content or len(roles) < 2 or not roles & {"user", "assistant"}:
+    if not content or len(roles) < min_roles or not (roles & {"user", "assistant"} or roles == {"system"}):
         return None
     further = tuple(name for name in columns if name.lower() in _OF_A_MESSAGE)
-    group = _first_spelt(columns, _GROUPS)
-    return Turns(speaker, content, group, further, _first_spelt(columns, _ORDERS) if group else "")
-
-
-def _first_spelt(names: Iterable[str], usual: Sequence[str]) -> str:
-    """Do as `first_named`, whatever separates the words of a name."""
-    by_letters = {re.sub(r"[\W_]", "", name): name for name in names}
-    return by_letters.get(first_named(by_letters, [each.replace("_", "") for each in usual]), "")
+    group = first_spelt(columns, _GROUPS)
+    own = first_spelt(columns, _OWN_IDS)
+    parent = first_spelt(columns, _PARENTS)
+    tree = group or first_spelt(columns, _TREES)
+    if own and parent and (tree or {*map(as_text, given(columns[parent]))} & {*map(as_text, columns[own])}):
+        further += tuple(name for name in columns if name.lower() == "deleted")
+        return Turns(speaker, content, tree, further, first_spelt(columns, _ORDERS) if tree else "", own, parent)
+    return Turns(speaker, content, group, further, first_spelt(columns, _ORDERS) if group else "")
 
 
 def _layout(columns: Columns, roles: Sequence[tuple[str, str]], answer: str) -> Layout:
@@ -311,7 +375,7 @@ def _layout(columns: Columns, roles: Sequence[tuple[str, str]], answer: str) -> 
         answer,
         rejected=first_named((name for name in others if answer and not _holds_marks(others[name])), REJECTED),
         history=first_named(nested, ("history",)) if answer else "",
-        tools=first_named(nested, ("tools", "functions", "available_tools")),
+        tools=first_named(nested, TOOLS),
         variables=first_named(others, ("chat_template_kwargs",)),
         marks=tuple(marks),
     )
@@ -323,8 +387,8 @@ def _marks_answers(name: str, values: Sequence[object]) -> bool:
         return _holds_marks(values)
     if name.lower() != "label":
         return True
-    given = [str(value).strip().lower() for value in values if not is_missing(value)]
-    return bool(given) and 2 * sum(value in ("true", "false") for value in given) >= len(given)
+    marks = [str(value).strip().lower() for value in given(values)]
+    return bool(marks) and 2 * sum(mark in ("true", "false") for mark in marks) >= len(marks)
 
 
 def doubtful_label(layout: Layout, columns: Columns) -> str:
@@ -333,8 +397,8 @@ def doubtful_label(layout: Layout, columns: Columns) -> str:
     They are classes if the answer merely names them.
     """
     label = first_named(columns.keys() - {*layout.text_columns}, ("label",))
-    given = [value for value in columns.get(label, ()) if not is_missing(value)]
-    if not given or label in layout.marks or any(truth(value) is None for value in given):
+    labels = given(columns.get(label, ()))
+    if not labels or label in layout.marks or any(truth(value) is None for value in labels):
         return ""
     answers = (
         columns[layout.answer]
@@ -342,23 +406,48 @@ def doubtful_label(layout: Layout, columns: Columns) -> str:
         else [(_turns(each) or [])[-1:] for each in columns[layout.roles[-1][0]]]
     )
     classes = {(truth(value), str(answer)) for value, answer in zip(columns[label], answers, strict=False)}
-    return "" if len(classes) == len(dict(classes)) and len(given) > 2 * len(classes) else label
+    return "" if len(classes) == len(dict(classes)) and len(labels) > 2 * len(classes) else label
 
 
 def _holds_marks(values: Sequence[object]) -> bool:
-    given = [value for value in values if not is_missing(value)]
-    return bool(given) and all(str(value).lower() in ("true", "false", "0", "1") for value in given)
+    marks = given(values)
+    return bool(marks) and all(str(mark).lower() in ("true", "false", "0", "1") for mark in marks)
 
 
 def _holds_nested(values: Sequence[object]) -> bool:
     """Whether a column has objects or pairs, unlike the `tools` of a craft. One that is empty so far may."""
-    given = [parsed(value) for value in values if not is_missing(value)]
-    firsts = [parsed(value[0]) if isinstance(value, list) else value for value in given if value != []]
-    return not firsts or any(isinstance(each, dict) or _is_pair(each) or str(each).startswith("[{") for each in firsts)
+    nested = map(parsed, given(values))
+    firsts = [parsed(value[0]) if isinstance(value, list) else value for value in nested if value != []]
+    return not firsts or any(isinstance(each, dict) or is_pair(each) or str(each).startswith("[{") for each in firsts)
 
 
 def _holds_turns(values: Sequence[object]) -> bool:
-    return any(_turns(value, any_role=True) for value in values if isinstance(parsed(value), list) or _request(value))
+    """Whether a column has messages. If they are broken, each record is refused, and is not taken for a text."""
+    if any(_turns(value, any_role=True) for value in values if isinstance(parsed(value), list) or _request(value)):
+        return True
+    return 2 * sum(map(has_broken_turns, values)) > len(given(values))
+
+
+def _holds_calls(values: Sequence[object]) -> bool:
+    calls = [call for value in map(parsed, values) if isinstance(value, list) for call in map(parsed, value)]
+    return any(isinstance(call, dict) and call.keys() >= {"name", "arguments"} for call in calls)
+
+
+def _is_surely_roleless(column: str, columns: Columns, system: str) -> bool:
+    """Whether messages without roles leave no doubt who writes them.
+
+    MT-bench's `turns` are all the user's, and an odd number of texts may begin with a system message.
+    """
+    values = given(columns[column])
+    if system and values and all(map(in_glaive_text, values)):
+        return True
+    counts = [len(turns) for turns in map(in_turn, values) if turns]
+    is_doubtful = column.lower() == "turns" or 2 * sum(count % 2 for count in counts if count > 1) > len(counts)
+    return holds_roleless(column, values) and not (counts and is_doubtful)
+
+
+def _with_roles(column: str, value: object) -> list[Record] | None:
+    return in_exchanges(value) or (in_turn(value) if column.lower() in _IN_TURN else None) or in_glaive_text(value)
 
 
 def _holds_questions(values: Sequence[object]) -> bool:
@@ -379,10 +468,6 @@ def _is_answered(value: object) -> bool:
     return any(_role(turn) == "assistant" for turn in (_turns(value) or [])[-1:])
 
 
-def _is_pair(value: object) -> bool:
-    return isinstance(value, list | tuple) and len(value) == 2
-
-
 def _role(turn: object) -> str | None:
     return next((role_of(turn[key]) for key in SPEAKERS if turn.get(key)), None) if isinstance(turn, dict) else None
 
@@ -398,6 +483,10 @@ def _turns(value: object, *, any_role: bool = False) -> list[Record] | None:
 
 
 def _text(column: str, value: object, changes: set[str]) -> str:
+    if has_broken_turns(value):
+        raise _broken(column, value)
+    if is_in_parts(parts := parsed(value), needs_type=True):
+        return messages_of({"role": "user", "content": parts}, changes)[0].content
     if isinstance(value, list | dict):
         changes.add(_AS_JSON.format(column[:40]))
     return as_text(value)
@@ -405,10 +494,16 @@ def _text(column: str, value: object, changes: set[str]) -> str:
 
 def _without_content(column: str, value: object, changes: set[str]) -> list[Message]:
     """Return the messages of a list in which none has both a role and a content. Raises ValueError, with the cause."""
+    if has_broken_turns(value):
+        raise _broken(column, value)
     turns = parsed(value)
     if not isinstance(turns, list):
         raise ValueError(f"{column} is no list of messages, but {value!r:.40}")
     return [message for turn in turns for message in messages_of(turn, changes)]
+
+
+def _broken(column: str, value: object) -> ValueError:
+    return ValueError(f"{column} looks like messages, but is cut off or is no JSON: {value!r:.40}")
 
 
 def _shared(messages: Sequence[Message], others: Sequence[Message]) -> int:

@@ -38,6 +38,9 @@ _PARTS = {  # the type of a part of a message's content, or Gemini's only key ->
     **dict.fromkeys(("video", "video_url", "file", "input_file", "document", "inlineData", "fileData"), "media"),
 }
 _TRANSCRIPT = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant):")
+_LIST_OF_OBJECTS = re.compile(r"\s*\[\s*['\"]?\{")
+_FIRST_CONTENT = re.compile(r"\W*(role|content)['\"]\s*:")
+_SPEAKER = re.compile(rf"\b(?:{'|'.join(SPEAKERS)})\W{{0,2}}\s*:\s*\W{{0,2}}(\w+)")
 _THOUGHT = re.compile(r"\s*<think>.*?</think>\s*", re.DOTALL)
 _WRAPPED_CALL = re.compile(r"</?tool_call>")
 _AS_JSON = "conversations have an object or a list as a message, which is written as JSON"
@@ -62,6 +65,22 @@ def as_turns(value: object, *, any_role: bool = False) -> list[Record] | None:
         if speaker and (any_role or role_of(speaker)) and any(key in turn for key in (*CONTENTS, *_CALLS)):
             return turns
     return None
+
+
+def has_broken_turns(value: object) -> bool:
+    """Whether a string looks like a list of messages, but is neither JSON nor as Python prints one."""
+    if not isinstance(value, str) or not _LIST_OF_OBJECTS.match(value) or not isinstance(parsed(value), str):
+        return False
+    return bool(_FIRST_CONTENT.match(value)) or any(role_of(found[1]) for found in _SPEAKER.finditer(value))
+
+
+def is_in_parts(value: object, *, needs_type: bool) -> bool:
+    """Whether a value is a list of a message's parts. `needs_type`: only of parts that say that they are texts."""
+    if not isinstance(value, list) or not value:
+        return False
+    if needs_type:
+        return all(isinstance(part, dict) and part.get("type") and _kind(part) == "text" for part in value)
+    return any(map(_kind, value)) or all(isinstance(part, str) for part in value)
 
 
 def in_transcript(value: object) -> list[Record] | None:

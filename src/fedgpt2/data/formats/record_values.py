@@ -1,19 +1,21 @@
 """The values of a record, which a table may have as strings: lists, objects, and marks such as `false`. No I/O."""
 
-import ast
 import json
 import math
-import warnings
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
+from statistics import fmean
 from typing import Any
 
 import msgspec
+
+from fedgpt2.data.formats.printed_values import unprinted
 
 Columns = Mapping[str, Sequence[object]]  # name -> its first values
 Record = Mapping[str, Any]
 
 _EXACT = 1 << 53  # up to here, a float holds every whole number
+_LEAST_CHARACTERS = 20  # of prose, on average
 _TRUTHS = {
     **dict.fromkeys(("true", "1", "1.0", "yes", "good", "chosen", "desirable", "correct"), True),
     **dict.fromkeys(("false", "0", "0.0", "-1", "-1.0", "no", "bad", "rejected", "undesirable", "incorrect"), False),
@@ -53,23 +55,37 @@ def is_missing(value: object) -> bool:
     return value is None or value == "" or (isinstance(value, float) and math.isnan(value))
 
 
+def given(values: Iterable[object]) -> list[object]:
+    """Return the values that are not missing."""
+    return [value for value in values if not is_missing(value)]
+
+
+def rows_of(columns: Columns) -> Iterator[Record]:
+    """Yield the records that have these columns."""
+    return (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=False))
+
+
+def is_prose(values: Sequence[str]) -> bool:
+    """Whether most values have several words, or a script that may have no spaces, unlike ids, dates and URLs."""
+    wordy = sum(len(value.split(maxsplit=2)) > 2 or not value.isascii() for value in values)
+    return (
+        2 * wordy >= len(values) and fmean(len(value.encode(errors="replace")) for value in values) >= _LEAST_CHARACTERS
+    )
+
+
 def truth(value: object) -> bool | None:
     """Return what a mark such as false, 0 or "no" says; None for any other value."""
     return _TRUTHS.get(str(value).strip().lower())
 
 
 def parsed(value: object) -> object:
-    """Return the list or object that a string spells in JSON, or as pandas prints it; else the value itself."""
+    """Return the list or object that a string spells as JSON, Python or numpy does; else the value itself."""
     if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
         return value
     try:
         return json.loads(value, strict=False)
     except (ValueError, RecursionError):
-        try:
-            with warnings.catch_warnings(action="ignore"):  # of unknown escapes
-                return ast.literal_eval(value)
-        except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-            return value
+        return unprinted(value)
 
 
 def as_json(value: object) -> Any:  # noqa: ANN401

@@ -7,23 +7,27 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from fedgpt2.data.formats.chat_exports import with_messages
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES, choose_column, find_layout
-from fedgpt2.data.formats.layouts import Layout, Turns
+from fedgpt2.data.formats.chat_exports import records_in
+from fedgpt2.data.formats.column_names import USUAL_NAMES
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, check_marks, choose_column, find_layout
+from fedgpt2.data.formats.layouts import Layout, Turns, worded_layout
+from fedgpt2.data.formats.message_trees import Roots, branches
 from fedgpt2.data.formats.messages import joined, role_of
 from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile
 from fedgpt2.data.formats.other_columns import others_of
 from fedgpt2.data.formats.record_values import Columns, Record, as_text, is_missing
 from fedgpt2.data.formats.single_messages import Conversations, Turn, position_of
-from fedgpt2.errors import UnreadableTextError
+from fedgpt2.errors import Remedy, UnreadableTextError
 from fedgpt2.model.chat.messages import ROLES, Chat, Conversation, Message
 from fedgpt2.terminal import shell_flags
 
 _BARE = "lists of messages"  # as the column of a record that is such a list
 _MOST_SHAPES = 1000  # sets of keys whose layout is remembered
 _ONE_CONVERSATION = 100  # most messages of a file that is taken for one
+_MOST_IN_A_ROW = 50  # messages of one role with which a file may begin
 _BATCH_CONVERSATIONS = 256
 _GROUPING = "a column conversation_id tells where your conversations begin"
+_BRANCHES = "conversations are further branches of a tree, in which each reply follows its parent"
 _JOINED = f"files of single messages are read as one conversation each; {_GROUPING}"
 _BY_SYSTEM = f"conversations are begun at a system message; {_GROUPING}"
 _BY_EXCHANGE = f"conversations are begun at a new question; {_GROUPING}"
@@ -37,7 +41,7 @@ def documents_of(file: OpenFile, batches: Iterable[Sequence[object]]) -> Iterato
     """Yield the documents of JSON records: objects, strings or lists of messages. Raises UnreadableTextError."""
     rest = _placed(batches)
     if not file.config.column:
-        rest = ([(place, with_messages(record)) for place, record in batch] for batch in rest)
+        rest = ([(place, each) for place, record in batch for each in records_in(record)] for batch in rest)
     for placed in rest:
         batch = list(placed)
         if len(batch) < SAMPLE_ROWS:  # the last line of a short file comes in a batch of its own
@@ -139,6 +143,8 @@ class _Reader:
         rows = zip(*(self._sample.get(name, ()) for name in columns), strict=False)
         alike = [row for row in rows if None not in row]
         columns = {name: [*columns[name], *(row[i] for row in alike)] for i, name in enumerate(columns)}
+        if isinstance(self._first, Layout) and self._first.wordings:
+            return check_marks(self._file, worded_layout(self._first.wordings, columns))
         if isinstance(layout := find_layout(self._file, columns), Layout):
             return layout
         if usual and not self._file.config.column:
@@ -221,7 +227,7 @@ def _grouped(
     file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]]
 ) -> Iterator[list[Document]]:
     """Join single messages to conversations."""
-    return _by_id(file, layout, batches) if layout.group else _by_roles(file, layout, batches)
+    return _by_id(file, layout, batches) if layout.group or layout.parent else _by_roles(file, layout, batches)
 
 
 def _by_id(
@@ -239,18 +245,42 @@ def _by_id(
 
     with tempfile.TemporaryFile() as spare:
         conversations = Conversations(spare, layout.order)
+        roots = Roots()
         for batch in batches:
             for place, record in batch:
                 changes: set[str] = set()
                 if messages := _messages(file, layout, place, record, changes):
                     position = position_of(record.get(layout.order), layout.order)
+                    ids = (as_text(record.get(name)).strip() if name else "" for name in (layout.own, layout.parent))
                     others = others_of(record, read)
-                    turn = Turn(next(rows), file.place(*place), messages, sorted(changes), position, others)
-                    conversations.add(layout.conversation(record), turn)
+                    turn = Turn(next(rows), file.place(*place), messages, sorted(changes), position, others, *ids)
+                    try:
+                        conversations.add(layout.conversation(record) if layout.group else roots.of(turn), turn)
+                    except ValueError as error:
+                        raise _refusal(file, place, error) from error
                     records += [record] * file.rules.rows_apart
             yield []  # a trial reads only the beginning of a file
-        documents = starmap(document, conversations)
+        if len(conversations.roles) == 1:
+            raise _one_role(file, layout, f"all rows have the role {min(conversations.roles)[:40]}")
+        documents = starmap(document, _branches(file, conversations))
         yield from iter(lambda: list(islice(documents, _BATCH_CONVERSATIONS)), [])
+
+
+def _branches(file: OpenFile, conversations: Conversations) -> Iterator[tuple[list[Turn], set[str]]]:
+    """Yield the turns of each branch of the conversations, with what the user should know of it."""
+    try:
+        for turns, changes in conversations:
+            for number, branch in enumerate(branches(turns)):
+                if number and file.rules.rows_apart:  # their common rows would count in each
+                    raise ValueError(f"{branch[-1].place}: a protected site takes no second reply to one parent")
+                yield branch, changes | {_BRANCHES} if number else changes
+    except ValueError as error:
+        raise UnreadableTextError(f"{file.name}: {error}; mend or remove it") from error
+
+
+def _one_role(file: OpenFile, layout: Turns, cause: str) -> UnreadableTextError:
+    as_plain = Remedy("column", layout.content, "learn them as plain text with {}")
+    return UnreadableTextError(f"{file.name}: {cause}", remedies=[as_plain])
 
 
 def _by_roles(
@@ -261,6 +291,10 @@ def _by_roles(
     first: list[tuple[_Place, Record]] = []
     while len(first) <= _ONE_CONVERSATION and (batch := next(rest, None)) is not None:
         first += batch
+    speakers = {as_text(record.get(layout.speaker)) for _, record in first[:_MOST_IN_A_ROW]}
+    if len(first) >= _MOST_IN_A_ROW and len(speakers) == 1:
+        cause = f"its first rows all have the role {min(speakers)[:40]}; if they are sorted by role, {_GROUPING}"
+        raise _one_role(file, layout, cause)
     few = len(first) <= _ONE_CONVERSATION
     file.changes[_JOINED] += few
 

@@ -7,11 +7,13 @@ from itertools import chain, islice
 
 from fedgpt2.config.data import NO_PERSON
 from fedgpt2.data.formats import layouts
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, USUAL_NAMES
+from fedgpt2.data.formats.column_names import USUAL_NAMES
+from fedgpt2.data.formats.column_paths import has_columns
+from fedgpt2.data.formats.columns import SAMPLE_ROWS
 from fedgpt2.data.formats.encodings import with_line_feeds
 from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_text, is_header
 from fedgpt2.data.formats.open_file import Document, OpenFile
-from fedgpt2.data.formats.record_values import Columns, first_named, named_columns
+from fedgpt2.data.formats.record_values import Columns, first_named
 from fedgpt2.data.formats.sheets.cells import UNCOMPUTED, Line, ShownTime, Unusable, column_name
 from fedgpt2.data.formats.text_tables import Rows, column_names, documents_of_rows
 from fedgpt2.errors import UnreadableTextError
@@ -38,15 +40,15 @@ class SheetTable:
         return {name: [line.cells.get(column, "") for line in self.sample] for column, name in self.names.items()}
 
     def is_named(self, wanted: str) -> bool:
-        """Whether it has the columns of `--data.column`, or without that, the usual ones of a text or conversations."""
+        """Whether it has the `wanted` columns, or without these, the usual ones of a text or conversations."""
         columns = self.columns
         if wanted:
-            return bool(named_columns(wanted, columns))
+            return has_columns(wanted, columns)
         return bool(first_named(columns, USUAL_NAMES) or layouts.turns_of(columns) or layouts.layout_of(columns))
 
 
 def first_table(lines: Iterable[Line], hidden_columns: frozenset[int], wanted: str) -> SheetTable | None:
-    """Return the table in the first of a sheet's `lines`; None if it shows nothing. `wanted`: `--data.column`."""
+    """Return the table in the first of a sheet's `lines`; None if it shows nothing. `wanted`: see `DataSource`."""
     first = [*islice(_shown(lines, hidden_columns, Counter()), SAMPLE_ROWS)]
     return _table(first, wanted) if first else None
 
@@ -57,10 +59,10 @@ def read_sheet(file: OpenFile, lines: Iterable[Line], hidden_columns: frozenset[
     first = [*islice(shown, SAMPLE_ROWS)]
     if not first:
         return
-    table = _table(first, file.config.column)
+    table = _table(first, file.config.wanted)
     file.changes[_ABOVE] += table.titles
     yield [""] * table.titles
-    if not (file.config.column or table.is_named("")):
+    if not (file.config.wanted or table.is_named("")):
         _check_computed(file, table)
     header = []
     if table.header:
@@ -107,11 +109,12 @@ def _table(lines: Sequence[Line], wanted: str) -> SheetTable:
 
 def _check_hidden(file: OpenFile, header: Line, columns: Columns) -> None:
     """Raise UnreadableTextError if a hidden column is one without which the others would mean something else."""
-    wanted = [name.strip() for name in (file.config.column, *file.config.column.split(","))]
+    wanted = [name.strip() for name in (file.config.wanted, *file.config.wanted.split(","))]
     has_conversations = len(wanted) > 2 or layouts.turns_of(columns) or layouts.layout_of(columns)
     for column, text in (header.hidden_cells or {}).items():
         name = text.strip()
-        if name and name not in columns and (name in wanted or (has_conversations and layouts.governs_rows(name))):
+        is_wanted = any(has_columns(each, [name]) and not has_columns(each, columns) for each in wanted)
+        if name and name not in columns and (is_wanted or (has_conversations and layouts.governs_rows(name))):
             raise UnreadableTextError(
                 f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but decides what is learnt; "
                 "unhide it, or delete it"
@@ -139,7 +142,7 @@ def _refusal(file: OpenFile, column: int, number: int, cell: Unusable) -> Unread
 def _rows(file: OpenFile, table: SheetTable, lines: Iterable[Line]) -> Rows:
     """Yield the cells of the table's columns, and count those beside it."""
     columns, blanks, inside = [*table.names], [""] * len(table.names), frozenset(table.names)
-    turns = None if file.config.column else layouts.turns_of(table.columns)
+    turns = None if file.config.wanted else layouts.turns_of(table.columns)
     order = turns.order if turns else ""
     for number, cells, _, _ in lines:
         row: Row = [*map(cells.get, columns, blanks)]

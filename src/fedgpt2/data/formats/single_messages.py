@@ -34,6 +34,13 @@ class Turn(msgspec.Struct, frozen=True, array_like=True):
     changes: Sequence[str]  # see `messages_of`
     position: float | None  # see `position_of`
     others: dict[str, Any]  # see `Chat`
+    own: str = ""  # its id,
+    parent: str = ""  # and that of the message to which it replies
+
+    @property
+    def role(self) -> str:
+        """That of its first message."""
+        return self.messages[0].role
 
 
 def position_of(value: object, column: str) -> float | None:
@@ -61,20 +68,32 @@ class Conversations:
         self._order = order
         self._offsets: defaultdict[str, array[int]] = defaultdict(partial(array, "q"))
         self._last = ""
+        self._roles: list[str] = []  # as they follow each other, up to the first that comes back
         self._positions: dict[str, float] = {}  # the latest of each conversation
         self._is_in_order = True  # whether no position so far is below an earlier one of its conversation
 
     def add(self, conversation: str, turn: Turn) -> None:
         """Add the turn of the next row. Without an id, it belongs to the conversation of the row above."""
         self._last = conversation or self._last
+        if self._roles[-1:] != [turn.role] and len(self._roles) == len({*self._roles}):
+            self._roles.append(turn.role)
         if turn.position is not None:
             self._is_in_order &= turn.position >= self._positions.get(self._last, turn.position)
             self._positions[self._last] = turn.position
         self._offsets[self._last].append(self._spare.tell())
         self._spare.write(json.dumps(msgspec.to_builtins(turn)).encode() + b"\n")
 
+    @property
+    def roles(self) -> set[str]:
+        """The first roles that it has met; more than one, if the file has."""
+        return {*self._roles}
+
     def __iter__(self) -> Iterator[tuple[list[Turn], set[str]]]:
-        """Yield the conversations in the order of their first rows, each with what the user should know of it."""
+        """Yield the conversations in the order of their first rows, each with what the user should know of it.
+
+        Raises ValueError if the rows are sorted by their roles, and nothing tells the order of a conversation.
+        """
+        is_by_role = len(self._offsets) > 1 and len(self._roles) == len(self.roles)
         for offsets in self._offsets.values():
             for turns in _without_reused_id([self._read(offset) for offset in offsets]):
                 changes = {change for turn in turns for change in turn.changes}
@@ -83,6 +102,8 @@ class Conversations:
                 ordered = turns if self._is_in_order else _ordered(turns)
                 if ordered != turns:
                     changes.add(_SORTED.format(self._order[:40]))
+                elif is_by_role and not any(turn.parent for turn in turns):
+                    ordered = _by_role(turns)
                 yield ordered, changes
 
     def _read(self, offset: int) -> Turn:
@@ -94,10 +115,20 @@ def _without_reused_id(turns: list[Turn]) -> Iterator[list[Turn]]:
     """Divide the turns of an id where it comes back with a second system message, as in files that were joined."""
     start = 0
     for place, (before, turn) in enumerate(pairwise(turns), 1):
-        if turn.row > before.row + 1 and _role(turns[0]) == _role(turn) == "system" != _role(before):
+        if turn.row > before.row + 1 and turns[0].role == turn.role == "system" != before.role:
             yield turns[start:place]
             start = place
     yield turns[start:]
+
+
+def _by_role(turns: list[Turn]) -> list[Turn]:
+    """Sort the turns of a file whose own order says nothing. Raises ValueError if that is in doubt."""
+    if all(turn.position is not None for turn in turns):
+        return _ordered(turns)
+    roles = [turn.role for turn in turns]
+    if len({*roles}) < len(roles) and len({*roles}) > 1:
+        raise ValueError(f"{turns[0].place}: the rows are sorted by role, and no column turn orders this conversation")
+    return sorted(turns, key=lambda turn: _ROLE_ORDER.get(turn.role, 2))
 
 
 def _ordered(turns: list[Turn]) -> list[Turn]:
@@ -105,12 +136,8 @@ def _ordered(turns: list[Turn]) -> list[Turn]:
     positions = [turn.position for turn in turns if turn.position is not None]
     if len(positions) < len(turns):
         return turns
-    keys = [(position, _ROLE_ORDER.get(_role(turn), 2)) for position, turn in zip(positions, turns, strict=True)]
+    keys = [(position, _ROLE_ORDER.get(turn.role, 2)) for position, turn in zip(positions, turns, strict=True)]
     if len(set(keys)) == len(keys):
         return [turns[place] for place in sorted(range(len(turns)), key=keys.__getitem__)]
     is_reversed = positions[0] > positions[-1] and positions == sorted(positions, reverse=True)
     return turns[::-1] if is_reversed else turns
-
-
-def _role(turn: Turn) -> str:
-    return turn.messages[0].role

@@ -32,7 +32,7 @@ def documents_of_rows(file: OpenFile, names: Row, header: Row, rows: Rows) -> It
     sample = _batch(rows, SAMPLE_ROWS)
     columns = {name: [row[place] for _, row in sample] for place, name in enumerate(names)}
     batches = (_without(header, batch) for batch in chain([sample], iter(lambda: _batch(rows, _BATCH_CHARACTERS), [])))
-    if layout := find_layout(file, columns):
+    if layout := find_layout(file, columns, has_only_text=True):
         records = (
             Numbered((dict(zip(names, row, strict=False)) for row in batch), batch.lines)
             for batch in _counted(file, batches, names, layout.columns)

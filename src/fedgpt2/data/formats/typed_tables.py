@@ -6,8 +6,8 @@ from typing import Any
 
 from fedgpt2.data.formats.arrow_batches import long_row, sample_of, small_parts
 from fedgpt2.data.formats.arrow_values import ArrowValues, rows_of, stored_values
+from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.columns import (
-    USUAL_NAMES,
     check_one_reading,
     choose_column,
     find_layout,
@@ -37,9 +37,9 @@ def table_documents(
     table = _Table(file, schema, beginning, batches)
     kinds = table.kinds
     strings = [*filter(table.has_strings, kinds)]
-    wanted = [file.config.column] if file.config.column else USUAL_NAMES  # of two with usual names, `content`
+    wanted = [file.config.column] if file.config.wanted else USUAL_NAMES  # of two with usual names, `content`
     named = [name for name in wanted if name in strings or kinds.get(name, "").endswith("binary")][:1]
-    if not file.config.column and may_have_answers(kinds):
+    if not file.config.wanted and may_have_answers(kinds):
         named = []
     first = table.sample([*dict.fromkeys([*strings, *filter(table.may_tell_roles, kinds)])] if named else list(kinds))
     layout = None if named and file.config.column else find_layout(file, first)

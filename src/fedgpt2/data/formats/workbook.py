@@ -110,7 +110,7 @@ def choose(
     }
     read = [name for name in sheets if name not in reasons]
     if len(read) > 1:
-        found = {name: first_table(*_content(file, sheets[name].grid), config.column) for name in read}
+        found = {name: first_table(*_content(file, sheets[name].grid), config.wanted) for name in read}
         tables = {name: table for name, table in found.items() if table}
         reasons |= dict.fromkeys(_notes(file, tables, named), "no table like the others")
         # A sheet whose rows are all hidden is read only to count them.
@@ -125,7 +125,7 @@ def _notes(file: OpenFile, tables: Mapping[str, SheetTable], named: Sequence[str
 
     No sheet does that is `named` by a flag, or whose columns have the usual names.
     """
-    usual = [name for name, table in tables.items() if table.is_named(file.config.column)]
+    usual = [name for name, table in tables.items() if table.is_named(file.config.wanted)]
     others = [name for name in tables if name not in usual and name not in named]
     if not usual:
         longest = max(tables, key=lambda name: len(tables[name].sample), default="")

@@ -280,14 +280,14 @@ class _Packer:
         if pools[Pool.ASSIGN] and (pools[Pool.SCORE] or not self.source.pools[Pool.REPORT]):
             return
         lacking = "fewer than two held-out conversations are" if pools[Pool.ASSIGN] else "no conversation is"
-        causes = " and ".join(f"{count:,} {reason}" for reason, count in self._left_out.items())
+        causes = " and ".join(f"{count:,} {reason}" for reason, count in self._left_out.items() if count)
         advice = "use more conversations"
         if self._longest:
             flag, limit = ("--data.longest", longest) if longest else ("--data.seq_len", seq_len)
             advice = f"they need up to {flag} {self._longest - 1}, not {limit}, and a model with that context"
         elif self._left_out[NO_ANSWER] and self.loss != "all":
             advice = "--data.loss all learns the other turns too"
-        raise TooSmallError(f"{lacking} left beside {causes}; {advice}")
+        raise TooSmallError(f"{lacking} left{causes and ' beside '}{causes}; {advice}")
 
     def _leave_out(self, pool: Pool, reason: str) -> None:
         if pool is Pool.ASSIGN or self._holds_out:

@@ -38,7 +38,8 @@ from fedgpt2.data.files.kept_rows import with_kept_rows
 from fedgpt2.data.files.listing import Listing, list_files
 from fedgpt2.data.files.opening import check_files, opened_file
 from fedgpt2.data.formats import format_of
-from fedgpt2.data.formats.columns import USUAL_NAMES, may_have_answers
+from fedgpt2.data.formats.column_names import USUAL_NAMES
+from fedgpt2.data.formats.columns import may_have_answers
 from fedgpt2.data.formats.open_file import SEPARATOR, LongDocument
 from fedgpt2.data.formats.parquet import SUFFIXES
 from fedgpt2.data.formats.split_column import may_name_sides
@@ -189,7 +190,7 @@ class Files:
 
     def _usual_row_groups(self, *, only_training: bool = False) -> "ParquetSource | None":
         """Open them by scheme 1 if they are parquet files that it can read, with a column that is named."""
-        if not self._are_parquet:
+        if not self._are_parquet or self.config.has_wording:
             return None
         check_files(self.listing, self.config, self.rules)  # before the files are read for their hashes
         for column in [self.config.column] if self.config.column else USUAL_NAMES:

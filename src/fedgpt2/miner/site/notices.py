@@ -3,12 +3,13 @@
 from pathlib import Path
 
 from fedgpt2.config import DataSource, Privacy
+from fedgpt2.config.data import OF_COLUMNS
 from fedgpt2.data.sites.own_data import exposure
 from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.formatting import loss
 from fedgpt2.terminal import shell_command
 
-_READING = ("column", "format", "encoding", "sheet", "roles", "held_out", "revision", "person")
+_READING = (*OF_COLUMNS, "format", "encoding", "sheet", "roles", "held_out", "revision", "person")
 
 
 def first_lines(data: DataSource, privacy: Privacy, log: Path) -> list[str]:

@@ -39,6 +39,10 @@ class Message(msgspec.Struct, frozen=True):
         """What the assistant thinks before it answers."""
         return self.further.get("reasoning_content") or ""
 
+    def as_context(self) -> "Message":
+        """Return it as a part of the prompt, unless it is marked as bad."""
+        return replace(self, use=Use.CONTEXT) if self.use is Use.LEARNT else self
+
     @property
     def is_empty(self) -> bool:
         """Whether it has no text, no call and no reasoning."""

@@ -24,7 +24,7 @@ from fedgpt2.version import __version__
 _OWN = (
     *("model.", "ranking.", "checkpoint."),
     *("data.source", "data.revision", "data.column", "data.format", "data.encoding", "data.roles", "data.held_out"),
-    *("data.sheet", "data.sites", "privacy."),
+    *("data.question", "data.answer", "data.sheet", "data.sites", "privacy."),
 )
 _IMPORTED = ("optimizer.name", "aggregation.rule")  # these may name a module
 

@@ -32,7 +32,10 @@ _RATE = ("optimizer.lr", *_WARMUP, *_DECAY)
 _BATCH = ("optimizer.batch", "optimizer.first_batch", "optimizer.critical_batch")
 _OF_ADAM = ("optimizer.beta2", "optimizer.eps")
 # With these, other data would have been refused.
-_READING = ("data.column", "data.format", "data.encoding", "data.sheet", "data.roles", "data.revision", "data.person")
+_READING = (
+    *("data.column", "data.question", "data.answer", "data.format", "data.encoding", "data.sheet", "data.roles"),
+    *("data.revision", "data.person"),
+)
 _OF_GROUPS = (  # keys and their beginnings
     *("codec.", "aggregation.", "ranking.", "round.", "limits.", "run.score_windows", "run.check_budget"),
     "optimizer.warmup_exchanges",
