@@ -7,16 +7,20 @@ import json
 import math
 import os
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from datetime import date
 from decimal import Decimal
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from blake3 import blake3
 
+from fedgpt2.data.formats.arrow_values import ArrowValues
 from fedgpt2.errors import UsageError
 from fedgpt2.system.storage.files import disk_errors, make_private
+
+_BATCH_ROWS = 1000
 
 
 def is_in_memory(data: object) -> bool:
@@ -67,11 +71,21 @@ def _rows(table: Any) -> Iterable[object]:  # noqa: ANN401  (none of these libra
     if hasattr(table, "to_dicts"):  # polars
         return map(dict, table.iter_rows(named=True))
     if hasattr(table, "to_batches"):  # pyarrow
-        return (row for batch in table.to_batches() for row in batch.to_pylist())
+        return _decoded(table.schema, table.to_batches(_BATCH_ROWS))
+    if hasattr(table, "with_format") and table.features:  # datasets
+        return _decoded(table.features.arrow_schema, table.with_format("arrow").iter(_BATCH_ROWS))
     if isinstance(table, list | tuple) and table and all(map(_is_path, table)):
         raise UsageError("data.source is a list of files: name their folder, or a glob")
     rows: Iterable[object] = table.with_format(None) if hasattr(table, "with_format") else table
     return rows
+
+
+def _decoded(schema: object, batches: Iterable[object]) -> Iterator[object]:
+    """Yield the rows of pyarrow's batches as a file with this schema would give them. Raises UsageError."""
+    try:
+        yield from chain.from_iterable(map(ArrowValues(schema).rows, batches))
+    except ValueError as error:
+        raise UsageError(f"data.source cannot be read: {error}") from error
 
 
 def _is_path(value: object) -> bool:

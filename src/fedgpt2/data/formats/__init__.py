@@ -13,6 +13,7 @@
     exchanges            gives roles to messages that have none
     messages             reads a conversation's messages, with `tool_calls`; `single_messages` gathers them,
                          and `message_trees` follows their replies
+    padding              undoes what a table has done to nested values
     unsuitable_files     refuses PDF, archives and the like
 
 If a reader comes to give other documents for a file that a release has taken, add its former rule to

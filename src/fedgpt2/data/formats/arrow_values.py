@@ -8,7 +8,7 @@ are stored as numbers: https://huggingface.co/docs/datasets/package_reference/ma
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, time
 from functools import partial
 from typing import Any
@@ -47,9 +47,11 @@ class ArrowValues:
         """Return the values of an array of a column."""
         return self.decoded(column, stored_values(array))
 
-    def rows(self, batch: Any) -> list[dict[str, object]]:  # noqa: ANN401
-        """Return the records of a batch."""
-        return rows_of({name: self.of(name, batch.column(place)) for place, name in enumerate(batch.schema.names)})
+    def rows(self, batch: Any) -> Iterator[dict[str, object]]:  # noqa: ANN401
+        """Yield the rows of a batch or a table."""
+        names = batch.schema.names
+        columns = map(self.of, names, batch.columns)
+        return (dict(zip(names, row, strict=True)) for row in zip(*columns, strict=True))
 
 
 def stored_values(array: Any) -> list[object]:  # noqa: ANN401
@@ -62,7 +64,7 @@ def stored_values(array: Any) -> list[object]:  # noqa: ANN401
     return values
 
 
-def rows_of(columns: Mapping[str, Sequence[object]]) -> list[dict[str, object]]:
+def without_nulls(columns: Mapping[str, Sequence[object]]) -> list[dict[str, object]]:
     """Return the records of some columns, without their nulls."""
     rows = zip(*columns.values(), strict=True)
     return [{name: value for name, value in zip(columns, row, strict=False) if value is not None} for row in rows]

@@ -32,6 +32,7 @@ from fedgpt2.data.formats.messages import (
     joined,
     messages_of,
     role_of,
+    unstored,
 )
 from fedgpt2.data.formats.own_words import Wording
 from fedgpt2.data.formats.record_values import (
@@ -423,7 +424,7 @@ def _holds_nested(values: Sequence[object]) -> bool:
 
 def _holds_turns(values: Sequence[object]) -> bool:
     """Whether a column has messages. If they are broken, each record is refused, and is not taken for a text."""
-    if any(_turns(value, any_role=True) for value in values if isinstance(parsed(value), list) or _request(value)):
+    if any(_turns(value, any_role=True) for value in values if _is_listed(value) or _request(value)):
         return True
     return 2 * sum(map(has_broken_turns, values)) > len(given(values))
 
@@ -448,6 +449,10 @@ def _is_surely_roleless(column: str, columns: Columns, system: str) -> bool:
 
 def _with_roles(column: str, value: object) -> list[Record] | None:
     return in_exchanges(value) or (in_turn(value) if column.lower() in _IN_TURN else None) or in_glaive_text(value)
+
+
+def _is_listed(value: object) -> bool:
+    return isinstance(unstored(parsed(value)), list)
 
 
 def _holds_questions(values: Sequence[object]) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from fedgpt2.data.formats.padding import transposed, unpadded
 from fedgpt2.data.formats.record_values import Record, as_json, as_text, is_missing, parsed, truth
 from fedgpt2.data.formats.tool_calls import calls_of
 from fedgpt2.model.chat.messages import Message, Use
@@ -56,15 +57,29 @@ def as_turns(value: object, *, any_role: bool = False) -> list[Record] | None:
 
     One must have a usual role unless `any_role`, since an answer may be JSON such as {"from": "Rome", "text": "Hi"}.
     """
-    value = parsed(value)
+    value = unstored(parsed(value))
     turns: list[Any] = value if isinstance(value, list) else [value]
     for turn in turns:
         if not isinstance(turn, dict):
             return None
         speaker = next((turn[key] for key in SPEAKERS if isinstance(turn.get(key), str)), None)
         if speaker and (any_role or role_of(speaker)) and any(key in turn for key in (*CONTENTS, *_CALLS)):
-            return turns
+            return unpadded(turns) if _is_padded(turns[0]) else turns
     return None
+
+
+def unstored(value: object) -> object:
+    """Return the list of messages that `datasets` has stored as an object of lists, or each as JSON; else the value."""
+    if isinstance(value, dict) and any(isinstance(value.get(key), list) for key in SPEAKERS):
+        return transposed(value) or value
+    if isinstance(value, list) and value and isinstance(value[0], str):
+        return [*map(parsed, value)]
+    return value
+
+
+def _is_padded(first: Record) -> bool:
+    """Whether a table has given the first message the keys of all others: only an assistant could have calls."""
+    return first.get("tool_calls", ()) is None and role_of(first.get("role")) != "assistant"
 
 
 def has_broken_turns(value: object) -> bool:

@@ -34,12 +34,11 @@ def transposed(value: object) -> list[dict[str, Any]] | None:
     """Return the objects that a `Sequence` of `datasets` stores as one object of lists; None for another value.
 
     >>> transposed({"role": ["user", "assistant"], "weight": [None, 0]})
-    [{'role': 'user'}, {'role': 'assistant', 'weight': 0}]
+    [{'role': 'user', 'weight': None}, {'role': 'assistant', 'weight': 0}]
     """
     if not isinstance(value, dict):
         return None
     lists = {key: each for key, each in value.items() if each is not None}
     if not all(isinstance(each, list) for each in lists.values()) or len({*map(len, lists.values())}) != 1:
         return None
-    rows = zip(*lists.values(), strict=True)
-    return [{key: each for key, each in zip(lists, row, strict=True) if each is not None} for row in rows]
+    return [dict(zip(lists, row, strict=True)) for row in zip(*lists.values(), strict=True)]

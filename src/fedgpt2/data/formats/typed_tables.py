@@ -5,7 +5,7 @@ from itertools import count, repeat
 from typing import Any
 
 from fedgpt2.data.formats.arrow_batches import long_row, sample_of, small_parts
-from fedgpt2.data.formats.arrow_values import ArrowValues, rows_of, stored_values
+from fedgpt2.data.formats.arrow_values import ArrowValues, stored_values, without_nulls
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.columns import (
     check_one_reading,
@@ -90,7 +90,7 @@ class _Table:
             if (row := long_row(batch.select(range(len(read))), LONGEST)) is not None:
                 raise too_long(self._file.name, f"record {before + row + 1}")
             before += batch.num_rows
-            yield rows_of(self._columns(batch, read))
+            yield without_nulls(self._columns(batch, read))
 
     def texts(self, column: str) -> Iterator[Sequence[Document]]:
         """Yield the documents of a column in batches."""
@@ -104,7 +104,7 @@ class _Table:
             if file.rules.rows_apart:
                 yield [*map(file.with_records, texts, places, repeat(read), self._stored_rows(batch))]
             elif batch.num_columns > 1:
-                rows = rows_of(self._columns(batch.drop_columns(read), read))
+                rows = without_nulls(self._columns(batch.drop_columns(read), read))
                 yield [*map(file.with_records, texts, places, repeat(read), rows)]
             else:
                 yield texts
@@ -126,7 +126,7 @@ class _Table:
         for name, array in zip(batch.schema.names, batch.columns, strict=True):
             is_decoded = may_name_sides(name) or self.kinds[name] == "float"
             columns[name] = self._values.of(name, array) if is_decoded else stored_values(array)
-        return rows_of(columns)
+        return without_nulls(columns)
 
     def _counted(self, read: Sequence[str]) -> Iterator[Any]:
         """Yield batches of the columns `read` and then of the wanted others, whose rows are counted as left out."""
