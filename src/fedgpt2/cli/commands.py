@@ -114,8 +114,8 @@ COMMANDS: Mapping[str, Command] = {
         "Work for the run that a link names, until it ends: as a friend, or as a site with --data.own.",
         "fedgpt2://KEY@HOST:PORT/SECRET --name Ada",
         "LINK",
-        shown="name device run.threads keep data.source data.own data.column data.person terms.code privacy.epsilon "
-        "base.allow use_relay",
+        shown="name device run.threads keep data.source data.own data.column data.question data.answer data.person "
+        "terms.code privacy.epsilon base.allow use_relay",
         brief="Work for the run that a link names, as a friend or as a site.",
     ),
     "plan": Command(

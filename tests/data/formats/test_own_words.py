@@ -1,13 +1,16 @@
 """`--data.question` and `--data.answer` build a conversation from columns, the same from every format."""
 
+from pathlib import Path
+
 import pytest
 
-from fedgpt2.config import DataSource
+from fedgpt2.api.settings import from_python
+from fedgpt2.config import DataSource, TrainConfig
 from fedgpt2.data.files.prompts import read_prompts
 from fedgpt2.data.formats.record_values import parsed
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.messages import Use
-from tests.data.writers import chats_in
+from tests.data.writers import chats_in, opened
 from tests.support.records import FORMS, advised, refusal, said, written
 
 RECORD = {
@@ -121,6 +124,19 @@ def test_the_flags_find_the_header_of_a_table_or_do_without(tmp_path, content, q
         ["user: Why?", "learnt: So."],
         ["user: How?", "learnt: Thus."],
     ]
+
+
+def test_records_in_memory_take_the_same_words(tmp_path):
+    data = {"source": [RECORD] * 3, "question": "Pick:\n{choices:lines}", "answer": "{choices[answer]}"}
+    config = from_python(TrainConfig(), None, {"data": data, "run": {"dir": tmp_path}}).data
+    chats = said(Path(config.source), question=config.question, answer=config.answer)
+    assert chats == [["user: Pick:\nlamp\nit's é\nrope", "learnt: it's é"]] * 3
+
+
+def test_parquet_with_a_text_column_is_not_read_by_row_groups(tmp_path):
+    rows = [{"text": f"Shelf {n} holds a kettle.", "shelf": n} for n in range(400)]
+    corpus = opened(written(tmp_path, rows, "parquet"), tmp_path, question="And shelf {shelf}?", answer="{text}")
+    assert corpus.manifest.packed
 
 
 def test_prompts_need_no_answer():

@@ -8,7 +8,7 @@ from fedgpt2.config import DataSource
 from fedgpt2.data.files.prompts import read_prompts
 from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.reading_rules import Rules
-from fedgpt2.errors import UnreadableTextError
+from fedgpt2.errors import CorpusError, UnreadableTextError
 from tests.data.writers import PLAIN, chats_in, config_of, opened, texts
 from tests.support.records import FORMS, advised, refusal, said, written
 
@@ -74,6 +74,10 @@ REFUSED = {
     "a list of answers": (
         lambda n: {"query": ask(n), "answers": [tell(n), "A kettle."]},
         lambda n: [exchange(ask(n), tell(n))],
+    ),
+    "SciQ": (
+        lambda n: {"question": ask(n), "distractor1": "a lamp", "correct_answer": "a rope", "support": passage(n)},
+        lambda n: [exchange(ask(n), "a rope")],
     ),
     "BoolQ": (
         lambda n: {"question": ask(n), "answer": "yes", "passage": passage(n)},
@@ -154,6 +158,14 @@ def messages(*contents):
 # name -> the record n, and its conversation
 READ = {
     "Alpaca with its text": (alpaca, lambda n: exchange(ask(n) + "\n\nBe short." * (n % 2), tell(n))),
+    "Alpaca with its text as prompt": (
+        lambda n: {name.replace("text", "prompt"): value for name, value in alpaca(2 * n).items()},
+        lambda n: exchange(ask(2 * n), tell(2 * n)),
+    ),
+    "an answer that lists regions": (
+        lambda n: {"prompt": ask(n), "output": '[{"type": "text", "text": "Hi", "top": 3}]'},
+        lambda n: exchange(ask(n), '[{"type": "text", "text": "Hi", "top": 3}]'),
+    ),
     "Dolly": (
         lambda n: {"instruction": ask(n), "context": passage(n), "response": tell(n), "category": "closed_qa"},
         lambda n: exchange(f"{ask(n)}\n\n{passage(n)}", tell(n)),
@@ -362,3 +374,11 @@ def test_many_messages_of_one_role_are_plain_text_by_the_advice(tmp_path):
     path = written(tmp_path, by_role(250, ["user"]))
     (settings,) = advised(path)
     assert {*texts(opened(path, tmp_path, **settings).source)} <= {ask(n) for n in range(250)}
+
+
+def test_messages_that_form_one_conversation_are_refused_with_the_column_that_divides_them(tmp_path):
+    rows = [message for n in range(25) for message in messages(ask(n), tell(n))]
+    with pytest.raises(CorpusError, match=r"needs more conversations than 1; .* a column conversation_id"):
+        opened(written(tmp_path, rows), tmp_path, held_out="off")
+    with_ids = [row | {"conversation_id": place // 2} for place, row in enumerate(rows)]
+    opened(written(tmp_path, with_ids, "json.csv"), tmp_path, held_out="off")

@@ -50,7 +50,7 @@ def proposals(columns: Columns) -> list[Remedy]:
     if choices and key and (question := _question(paths, (*QUESTIONS, *_STEMS), beside=[key])):
         listing, answer = _listing(choices, key, paths[key])
         return [_remedy(rf"{question}\n{listing}", answer, "add the choices to the question with {}")]
-    answer = _named(paths, (*ANSWERS, "answers"))
+    answer = _named(paths, (*ANSWERS, "answers", "correct_answer", "best_answer"))
     question = _question(paths, QUESTIONS, beside=[answer])
     if question and (preferred := _preferred(columns)):
         return [
@@ -62,25 +62,34 @@ def proposals(columns: Columns) -> list[Remedy]:
     return []
 
 
-def left_out(columns: Columns, read: Sequence[str], prompts: Sequence[str]) -> list[str]:
+def left_out(columns: Columns, read: Sequence[str], prompts: Sequence[str], question: str) -> list[str]:
     """Return the columns beside those that are `read` which belong to the question: choices, passages, its other parts.
 
-    `prompts`: all that precedes the answer in each record, which may repeat them.
+    `prompts`: all that precedes the answer in each record, which may repeat them. `question`: its column.
     """
     others = {name: values for name, values in columns.items() if name not in read}
     found = []
     if (choices := _choices(others)) and _are_new([[text for _, text in row] for row in choices.rows], prompts):
         found += choices.columns
     for name, values in others.items():
-        if first_spelt([name], (*_PASSAGES, *QUESTIONS)) and _is_passage(values):
-            texts = [[text for _, text in labelled(value) or [("", as_text(value))]] for value in values]
-            found += [name] * _are_new(texts, prompts)
+        if first_spelt([name], (*_PASSAGES, *QUESTIONS)) and _adds(values, prompts, columns.get(question, ())):
+            found.append(name)
     return found
 
 
 def answers_are_texts(columns: Columns, answer: str) -> bool:
     """Whether the answers mean something without the choices, unlike a letter or a number."""
     return not _choices(columns) or any(len(as_text(value).strip(" ().")) > 2 for value in columns[answer])
+
+
+def _adds(values: Sequence[object], prompts: Sequence[str], questions: Sequence[object]) -> bool:
+    """Whether a column has prose that the `prompts` lack. One that repeats the question may have the answer too."""
+    wholes = [as_text(value) if value not in ([], {}) else "" for value in values]
+    if not any(wholes) or not is_prose([*filter(None, wholes)]):
+        return False
+    items = [[text for _, text in labelled(value) or [("", as_text(value))]] for value in values]
+    asked = [[as_text(question)] for question in questions]
+    return _are_new(items, prompts) and (not asked or _are_new(asked, wholes))
 
 
 def _are_new(texts: Sequence[Sequence[str]], prompts: Sequence[str]) -> bool:
@@ -144,19 +153,12 @@ def _question(paths: Columns, usual: Sequence[str], beside: Sequence[str]) -> st
     after: list[str] = []
     for path, values in others.items():
         key = path.rpartition(".")[2]
-        if path == question or not first_spelt([key], (*_PASSAGES, *usual, *USUAL_NAMES)) or not _is_passage(values):
-            continue
-        if not _are_new([[as_text(value)] for value in values], prompts):
+        if not first_spelt([key], (*_PASSAGES, *usual, *USUAL_NAMES)) or not _adds(values, prompts, prompts):
             continue
         is_list = all(isinstance(parsed(value), list) for value in given(values))
         follows = first_spelt([key], QUESTIONS) or (key.lower() in CONTEXTS and question.lower() == "instruction")
         (after if follows else before).append(_braced(path, "lines" * is_list))
     return _PARAGRAPH.join([*before, _braced(question), *after])
-
-
-def _is_passage(values: Sequence[object]) -> bool:
-    texts = [as_text(value) for value in given(values) if value not in ([], {})]
-    return bool(texts) and is_prose(texts)
 
 
 def _first_text(answer: str, values: Sequence[object]) -> str:

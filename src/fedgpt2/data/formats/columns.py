@@ -110,7 +110,7 @@ def _detected(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turn
         ]
     if remedies:
         remedies += [Remedy("column", name, _AS_PLAIN) for name in texts]
-        raise UnreadableTextError(f"{file.name}: has the columns {listed(columns)}", remedies=remedies)
+        raise UnreadableTextError(f"{file.name}: has no usual layout, but {listed(columns)}", remedies=remedies)
     return None
 
 
@@ -166,7 +166,10 @@ def _check_layout(file: OpenFile, layout: layouts.Layout, columns: Columns) -> N
 def _check_question(file: OpenFile, layout: layouts.Layout, columns: Columns, named: Sequence[str]) -> None:
     """Raise UnreadableTextError if choices or a passage stand beside the question. `named`: see `_check_layout`."""
     prompts = ["\n".join(_texts_in(row[name]) for name, _ in layout.roles) for row in rows_of(columns)]
-    if unread := column_advice.left_out(columns, layout.columns, prompts):
+    question = next((name for name, role in layout.roles if role == "user"), "")
+    # Beside a preference, such columns have the answers that were compared.
+    compared = [name for name in columns if layout.rejected and "answer" in words_in(name)]
+    if unread := column_advice.left_out(columns, [*layout.columns, *compared], prompts, question):
         # The two flags would take the messages of a preference for text.
         remedies = [] if layout.rejected else column_advice.proposals(columns)
         joined = ",".join([*named[:-1], *unread, named[-1]])

@@ -90,11 +90,11 @@ def has_broken_turns(value: object) -> bool:
 
 
 def is_in_parts(value: object, *, needs_type: bool) -> bool:
-    """Whether a value is a list of a message's parts. `needs_type`: only of parts that say that they are texts."""
+    """Whether a value is a list of a message's parts. `needs_type`: only of parts that have a type and a text."""
     if not isinstance(value, list) or not value:
         return False
     if needs_type:
-        return all(isinstance(part, dict) and part.get("type") and _kind(part) == "text" for part in value)
+        return all(_kind(part) == "text" and part.keys() - {"cache_control"} == {"type", "text"} for part in value)
     return any(map(_kind, value)) or all(isinstance(part, str) for part in value)
 
 

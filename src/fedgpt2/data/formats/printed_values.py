@@ -8,7 +8,8 @@ _TOKEN = re.compile(
     r"""\s*+(?:
         (?P<ignored> ,\s*(?:dtype=[\w'<>|\[\]]+ | shape=\([\d,\ ]*\)) )
       | (?P<opening> (?:array|list|np\.\w+)?\( | [\[{] )
-      | (?P<value> b?'(?:[^'\\]|\\.)*+' | b?"(?:[^"\\]|\\.)*+" | [-+]?\.?\d[\d.]*(?:e[-+]?\d+)? | True|False|None|nan )
+      | (?P<value> [bu]?(?!'{3}|"{3})(?: '(?:[^'\\]|\\.)*+' | "(?:[^"\\]|\\.)*+" )
+                 | [-+]?\.?\d[\d.]*(?:[eE][-+]?\d+)? | True|False|None|nan )
       | (?P<closing> [\])}] )
       | (?P<separator> [,:] )
     )""",

@@ -281,13 +281,18 @@ class _Packer:
             return
         lacking = "fewer than two held-out conversations are" if pools[Pool.ASSIGN] else "no conversation is"
         causes = " and ".join(f"{count:,} {reason}" for reason, count in self._left_out.items() if count)
+        if not causes:
+            raise TooSmallError(
+                f"training needs more conversations than {len(pools[Pool.ASSIGN]):,}; add some, or if each row has "
+                "one message, a column conversation_id that tells where they begin"
+            )
         advice = "use more conversations"
         if self._longest:
             flag, limit = ("--data.longest", longest) if longest else ("--data.seq_len", seq_len)
             advice = f"they need up to {flag} {self._longest - 1}, not {limit}, and a model with that context"
         elif self._left_out[NO_ANSWER] and self.loss != "all":
             advice = "--data.loss all learns the other turns too"
-        raise TooSmallError(f"{lacking} left{causes and ' beside '}{causes}; {advice}")
+        raise TooSmallError(f"{lacking} left beside {causes}; {advice}")
 
     def _leave_out(self, pool: Pool, reason: str) -> None:
         if pool is Pool.ASSIGN or self._holds_out:
