@@ -130,6 +130,8 @@ def test_doctor_reads_a_sites_file_and_makes_the_key_with_which_it_joins(tmp_pat
     flags += ["--run.dir", str(tmp_path), "--data.own", str(write(tmp_path / "own.jsonl", 5))]
     assert main([*flags, "--data.column", "question,reply"]) == 1
     assert "question, answer" in capsys.readouterr().out
+    assert main([*flags, "--data.question", "Say: {question}", "--data.answer", "{reply}"]) == 1
+    assert "no column reply, it has question, answer" in capsys.readouterr().out
     assert [key.name[:5] for key in (tmp_path / "wallets").glob("*/hotkeys/*pub.txt")] == ["site-"]
 
 

@@ -284,6 +284,8 @@ def test_a_miner_has_no_settings_of_a_validator() -> None:
         "sheet",
         "roles",
         "column",
+        "question",
+        "answer",
         "held_out",
         "cache",
         "cache_gb",

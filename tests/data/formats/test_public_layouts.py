@@ -290,8 +290,21 @@ def test_messages_that_are_cut_off_are_never_learnt_as_text(tmp_path, form, besi
     assert "looks like messages, but is cut off" in refusal(written(tmp_path, rows, form))
 
 
-def test_prompts_with_choices_get_them(tmp_path):
-    path = written(tmp_path, [REFUSED["MMLU"][0](n) for n in range(ROWS)])
+@pytest.mark.parametrize(
+    ("name", "withheld"), [("HellaSwag", {"label": ""}), ("ARC and CommonsenseQA", {"answerKey": ""})]
+)
+def test_the_advice_suits_a_folder_whose_test_file_has_no_answers(tmp_path, name, withheld):
+    (folder := tmp_path / "set").mkdir()
+    rows = [REFUSED[name][0](n) for n in range(ROWS)]
+    written(tmp_path, rows).rename(folder / "train.jsonl")
+    written(tmp_path, [row | withheld for row in rows]).rename(folder / "test.jsonl")
+    (settings,) = advised(folder)
+    assert said(folder / "train.jsonl", **settings) == [quiz(n)[0] for n in range(ROWS)]
+
+
+@pytest.mark.parametrize("answer", [{}, {"answer": 0}])
+def test_prompts_with_choices_get_them(tmp_path, answer):
+    path = written(tmp_path, [{"question": ask(n), "choices": THINGS} | answer for n in range(ROWS)])
     prompts, _ = read_prompts(path.name, path.read_bytes(), DataSource())
     assert [chat.messages[-1].content for chat in prompts] == [f"{ask(n)}\n{LETTERED}" for n in range(ROWS)]
 

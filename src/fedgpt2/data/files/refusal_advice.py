@@ -114,6 +114,8 @@ class _Trial:
 def _check_sound(file: OpenFile, documents: Sequence[Document]) -> None:
     """Raise UnreadableTextError unless most conversations have a question, and an answer that does not repeat it."""
     chats = [each for each in documents if isinstance(each, Chat)]
+    if file.config.has_wording:  # benchmarks withhold the answers of their tests, and SQuAD 2 has none for many
+        chats = [chat for chat in chats if not chat.messages[-1].is_empty]
     sound = 0
     for chat in chats:
         said = {message.role: message.content.strip() for message in chat.messages if not message.is_empty}

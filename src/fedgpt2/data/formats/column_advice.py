@@ -38,17 +38,20 @@ class _Choices(NamedTuple):
     rows: list[list[tuple[str, str]]]  # the labels and texts in each record
 
 
-def proposals(columns: Columns) -> list[Remedy]:
-    """Return the readings that keep the answers of these records; none if their columns suggest no question."""
+def proposals(columns: Columns, *, only_prompts: bool = False) -> list[Remedy]:
+    """Return the readings that keep the answers of these records; none if their columns suggest no question.
+
+    `only_prompts`: choices count even without a column of answers.
+    """
     if languages := _languages(columns):
         one, other = (_braced(f"{first_named(columns, ['translation'])}.{each}") for each in languages[:2])
         return [_remedy(one, other, "learn to translate with {}"), _remedy(other, one, "the other way with {}")]
     has_text = bool(first_named(columns, USUAL_NAMES))
     paths = columns if has_text else _with_keys(columns)
     choices = _choices(paths)
-    key = _named(paths, _KEYS)
-    if choices and key and (question := _question(paths, (*QUESTIONS, *_STEMS), beside=[key])):
-        listing, answer = _listing(choices, key, paths[key])
+    key = _named(paths, _KEYS) or first_spelt(paths, _KEYS)  # the test file of a benchmark may have no answers
+    if choices and (key or only_prompts) and (question := _question(paths, (*QUESTIONS, *_STEMS), beside=[key])):
+        listing, answer = _listing(choices, key, paths.get(key, ()))
         return [_remedy(rf"{question}\n{listing}", answer, "add the choices to the question with {}")]
     answer = _named(paths, (*ANSWERS, "answers", "correct_answer", "best_answer"))
     question = _question(paths, QUESTIONS, beside=[answer])
@@ -203,25 +206,28 @@ def _listing(choices: _Choices, key: str, values: Sequence[object]) -> tuple[str
     """Return the words for the choices and for the answer, so that the answer names a choice as the question does."""
     keys = [as_text(value).strip() for value in values]
     pairs = [(each, row) for each, row in zip(keys, choices.rows, strict=False) if each not in ("", "-1")]
-    are_texts = all(each in (text.strip() for _, text in row) for each, row in pairs)
-    are_labels = all(each.upper() in (label.upper() for label, _ in row) for each, row in pairs)
+    are_texts = bool(pairs) and all(each in (text.strip() for _, text in row) for each, row in pairs)
     numbers = [(int(each), len(row)) for each, row in pairs if re.fullmatch(r"\d{1,2}", each)]
-    are_places = len(numbers) == len(pairs) and not (are_texts or are_labels)
-    from_zero = are_places and any(number == 0 for number, _ in numbers)
+    own_labels = {label for row in choices.rows for label, _ in row if label}
+    are_labels = bool(pairs) and {each.upper() for each, _ in pairs} <= {label.upper() for label in own_labels}
+    are_places = bool(pairs) and len(numbers) == len(pairs) and not (are_texts or are_labels)
+    is_hellaswag = not pairs and choices.columns == ["endings"]
+    from_zero = is_hellaswag or (are_places and any(number == 0 for number, _ in numbers))
     from_one = are_places and not from_zero and any(number == count for number, count in numbers)
+    # Where the first records do not show from which number the answers count, a label might be a wrong one.
+    is_open = (are_places or (not pairs and any(map(str.isdecimal, choices.labels)))) and not (from_zero or from_one)
     answer = _braced(key, "letter" * from_zero)
     if choices.labels:
-        labels: Sequence[object] = choices.labels
-        if are_places:  # where the first records do not show the first number, a label might be a wrong one
-            labels = ascii_uppercase if from_zero else range(1, 11) if from_one else ()
-        starts = [f"{label}. " for label in labels] or ["- "] * len(choices.columns)
-        return r"\n".join(start + _braced(name) for start, name in zip(starts, choices.columns, strict=False)), answer
+        labels = ascii_uppercase if from_zero else range(1, 11) if from_one else choices.labels
+        lines = (
+            f"{'-' if is_open else f'{label}.'} {_braced(name)}"
+            for label, name in zip(labels, choices.columns, strict=False)
+        )
+        return r"\n".join(lines), answer
     if all(len(row) < 2 for row in choices.rows):
         return _braced(choices.columns[0]), _braced(key)
     has_labels = all(_OWN_LABEL.match(text) for row in choices.rows for _, text in row)
-    style = (
-        "numbers" if from_one else "lines" if has_labels or are_texts or (are_places and not from_zero) else "letters"
-    )
+    style = "numbers" if from_one else "lines" if has_labels or are_texts or is_open else "letters"
     return _braced(choices.columns[0], style), answer
 
 

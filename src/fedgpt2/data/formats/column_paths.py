@@ -13,7 +13,7 @@ from fedgpt2.data.formats.record_values import Record, as_text, is_missing, name
 
 _STEP = re.compile(r"\.([^.\[\]]+)|\[([^\[\]]+)\]")
 _STEPS = re.compile(f"(?:{_STEP.pattern})*")
-_NUMBER = re.compile(r"(-?\d{1,9})(\.0)?")  # pandas writes whole numbers so in a column with an empty cell
+_NUMBER = re.compile(r"(-?\d{1,9})(\.0+)?")  # pandas writes whole numbers so in a column with an empty cell
 _LISTED = 300  # characters of the names in a message
 
 _Name = TypeVar("_Name")  # the key of an object may be a number

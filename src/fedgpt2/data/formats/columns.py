@@ -102,7 +102,7 @@ def _detected(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turn
     if may_go_on and (turns := layouts.turns_of(columns, min_roles=1)):  # its rows may be sorted by role
         return turns
     texts = [name for name in columns if name.lower() in USUAL_NAMES]
-    remedies = column_advice.proposals(columns)
+    remedies = column_advice.proposals(columns, only_prompts=file.rules.only_prompts)
     if not texts:
         lists = [name for name, values in columns.items() if layouts.holds_roleless(name, values)]
         remedies += [
@@ -131,9 +131,7 @@ def _wordings(file: OpenFile, columns: Columns, *, has_only_text: bool) -> tuple
     try:
         question, answer = (Wording.of(parts, columns, spelt=spelt) for parts in config.wordings)
     except ValueError as error:
-        raise UnreadableTextError(
-            f"{file.name}: {error}; name one of these in --data.question and --data.answer"
-        ) from error
+        raise UnreadableTextError(f"{file.name}: {error}; mend --data.question or --data.answer") from error
     return question, answer
 
 
