@@ -106,7 +106,7 @@ class Gradient(Settings):
     )
     precision: str = setting("auto", "bf16, fp16 (on a GPU), fp32, or auto: the fastest that is exact enough")
     compile: str = setting(
-        "auto", "CUDA graphs and torch.compile, if a trial agrees with eager mode: on, off, or auto: on CUDA"
+        "auto", "CUDA graphs and torch.compile, if a trial agrees with eager mode: on, off or auto: on CUDA"
     )
     log: str = setting(
         "auto",
