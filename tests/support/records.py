@@ -1,71 +1,66 @@
-"""Write records in each format as pandas and `datasets` do, read them, and follow the advice of a refusal."""
+"""Records of rounds for tests: everything that a test does not name has a plausible value."""
 
-import csv
-import io
-import json
-import re
-import shlex
+import sqlite3
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
 
-import numpy as np
-import pyarrow as pa
-import pyarrow.parquet as pq
-import pytest
-
-from fedgpt2.errors import UnreadableTextError
-from fedgpt2.model.chat.messages import Use
-from tests.data.writers import chats_in
-
-FORMS = ("jsonl", "parquet", "json.csv", "python.csv", "numpy.csv")
-_FLAGS = re.compile(r"(?:--data\.\w+ (?:'[^']*'|\S*[^\s,;]) ?)+")
+from fedgpt2.config import Ranking
+from fedgpt2.protocol.round_record import Bytes, Evidence, MinerRecord, PhaseSeconds, RoundRecord
+from fedgpt2.types import Digest, Hotkey, WorkId
+from fedgpt2.validator.plan.membership import Membership, Rules
 
 
-def _as_numpy(value):
-    if isinstance(value, dict):
-        return {key: _as_numpy(each) for key, each in value.items()}
-    if isinstance(value, list):
-        is_numeric = value and all(isinstance(each, int | float) for each in value)
-        return np.array(value) if is_numeric else np.fromiter(map(_as_numpy, value), dtype=object)
-    return value
+def miner_record(hotkey: str = "a", **changes: object) -> MinerRecord:
+    """One miner's part; a `reason` makes it a failure by its own fault, unless `fault` or `status` say otherwise."""
+    values: dict[str, object] = {
+        "hotkey": Hotkey(hotkey),
+        "axon": f"axon-{hotkey}",
+        "slot": 0,
+        "work_id": WorkId(hotkey.encode().hex().rjust(64, "0")[-64:]),
+        "status": "admitted",
+        "tokens": 1024,
+        "seconds": 0.5,
+    }
+    if changes.get("reason") is not None:
+        values |= {"status": "refused", "fault": "MINER"}
+    return MinerRecord(**(values | changes))
 
 
-def written(folder, records, form="jsonl"):
-    """Return the path of a file with these records, in one of the `FORMS`."""
-    path = folder / f"rows.{form}"
-    names = [*dict.fromkeys(name for record in records for name in record)]
-    if form == "jsonl":
-        path.write_text("".join(json.dumps(record) + "\n" for record in records))
-    elif form == "parquet":
-        pq.write_table(pa.table({name: [record.get(name) for record in records] for name in names}), path)
-    else:
-        spell = {"json.csv": json.dumps, "python.csv": str, "numpy.csv": lambda value: str(_as_numpy(value))}[form]
-        text = io.StringIO()
-        cells = ([record.get(name) for name in names] for record in records)
-        rows = ([spell(cell) if isinstance(cell, list | dict) else cell for cell in row] for row in cells)
-        csv.writer(text).writerows([names, *rows])
-        path.write_bytes(text.getvalue().encode())
-    return path
+def round_record(number: int, miners: Sequence[MinerRecord] = (), **changes: object) -> RoundRecord:
+    """The record of a round."""
+    values: dict[str, object] = {
+        "round": number,
+        "attempt": 0,
+        "parent": Digest("a" * 64),
+        "model": Digest("b" * 64),
+        "applied": True,
+        "train_loss": 10.0,
+        "lr": 1e-3,
+        "rule": "mean",
+        "f": 0,
+        "tokens": sum(miner.tokens for miner in miners if miner.admitted),
+        "seconds": PhaseSeconds(total=1.5, send=0.1),
+        "bytes": Bytes(down=sum(m.bytes_down for m in miners), up=sum(m.bytes_up for m in miners)),
+        "miners": tuple(miners),
+        "evidence": Evidence(rule=Ranking()),
+    }
+    return RoundRecord(**(values | changes))
 
 
-def said(path, **settings):
-    """Return the messages of each conversation as "role: text", with "learnt" as the role of an answer to learn."""
-    return [
-        [
-            f"{'learnt' if each.role == 'assistant' and each.use is Use.LEARNT else each.role}: {each.content}"
-            for each in chat.messages
-        ]
-        for chat in chats_in(path, path.parent, **settings)
-    ]
+def membership_after(records, seconds=1.0, **rules):
+    """The states of the miners after these rounds, each of which takes so many `seconds`."""
+    membership = Membership(Rules(**rules))
+    for record in records:
+        membership.add(record, seconds)
+    return membership
 
 
-def refusal(path, **settings):
-    """Return the one line with which a file is refused."""
-    with pytest.raises(UnreadableTextError) as caught:
-        said(path, **settings)
-    assert "\n" not in str(caught.value)
-    return str(caught.value)
-
-
-def advised(path, **settings):
-    """Return the settings of each advice in the refusal of a file, as a shell would pass them."""
-    ways = [shlex.split(flags) for flags in _FLAGS.findall(refusal(path, **settings).partition("; ")[2])]
-    return [dict(zip((flag.removeprefix("--data.") for flag in way[::2]), way[1::2], strict=True)) for way in ways]
+def edit_entry(ledger: Path, seq: int, change: Callable[[str], str]) -> None:
+    """Change the body of an entry behind the ledger's back; it is then text, as in older ledgers."""
+    with closing(sqlite3.connect(ledger)) as db, db:
+        ((body,),) = db.execute("SELECT body FROM entries WHERE seq = ?", (seq,)).fetchall()
+        text = body if isinstance(body, str) else zlib.decompress(body).decode()
+        assert change(text) != text
+        db.execute("UPDATE entries SET body = ? WHERE seq = ?", (change(text), seq))

@@ -10,8 +10,8 @@ from fedgpt2.data.files.prompts import read_prompts
 from fedgpt2.data.formats.record_values import parsed
 from fedgpt2.errors import UsageError
 from fedgpt2.model.chat.messages import Use
+from tests.data.formats.record_files import FORMS, advised, refusal, said, written
 from tests.data.writers import chats_in, opened
-from tests.support.records import FORMS, advised, refusal, said, written
 
 RECORD = {
     "Customer Question": "Which {one} is it?\\n",

@@ -9,8 +9,8 @@ from fedgpt2.data.files.prompts import read_prompts
 from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import CorpusError, UnreadableTextError
+from tests.data.formats.record_files import FORMS, advised, refusal, said, written
 from tests.data.writers import PLAIN, chats_in, config_of, opened, texts
-from tests.support.records import FORMS, advised, refusal, said, written
 
 ROWS = 8
 THINGS = ["a lamp", "a rope", "a kettle", "a broom"]
