@@ -76,6 +76,12 @@ def test_marks_that_do_not_count_change_nothing(tmp_path, sides, column, held_ou
     assert trained(one) == trained(other)
 
 
+@pytest.mark.parametrize("suffix", SUFFIXES)
+def test_a_key_among_the_details_of_a_row_marks_it_too(tmp_path, suffix):
+    rows = mail([{"split": side, "set": "test"} for side in ["train", "test"] * 20], "extra_info")
+    assert trained(open_source(config_of(saved(tmp_path / f"a.{suffix}", rows), tmp_path))) == set(range(0, 40, 2))
+
+
 def test_a_named_file_takes_the_place_of_the_marks(tmp_path):
     path, other = saved(tmp_path / "a.csv", mail(["train", "test"] * 20)), tmp_path / "b.csv"
     saved(other, mail(["train"] * 50)[40:])
@@ -90,11 +96,15 @@ def test_a_vague_column_with_other_values_too_is_refused_and_the_advice_works(tm
     assert trained(source) == {i for i in range(60) if i % 3 != 2}
 
 
-@pytest.mark.parametrize("statistics", [True, False])
-def test_large_parquet_files_are_read_by_row_groups_only_without_marked_rows(tmp_path, monkeypatch, statistics):
+@pytest.mark.parametrize(("statistics", "is_nested"), [(True, False), (False, False), (False, True)])
+def test_large_parquet_files_are_read_by_row_groups_only_without_marked_rows(
+    tmp_path, monkeypatch, statistics, is_nested
+):
     monkeypatch.setattr(user_files, "_MOST_CHECKED", 0)
     for name, last in (("a", "train"), ("b", "test")):
         rows = stories(["train"] * 370 + [last] * 30, words=(300, 320))
+        if is_nested:
+            rows = [{"text": row["text"], "meta": {"by": "Ann", "split": row["split"]}} for row in rows]
         path = saved(tmp_path / f"{name}.parquet", rows, row_group_size=20, write_statistics=statistics)
         source = open_source(config_of(path, tmp_path))
         assert (source.name == "parquet:text") == (last == "train")

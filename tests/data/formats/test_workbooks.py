@@ -291,6 +291,14 @@ def test_a_name_with_a_comma_names_no_other_sheet_in_any_workbook(tmp_path):
     assert trained_orders(folder, sheet="May, cleaned,June", held_out="off") == set(range(20, 60))
 
 
+def test_a_split_that_cannot_be_seen_is_refused_unless_it_is_to_be_ignored(tmp_path):
+    book = book_of(Data=[[*HEADER, "Split"], *([*row, '=IF(RAND()<0.8,"train","test")'] for row in pairs(0, 3))])
+    assert "the cell C2 has a formula without its result" in refusal(saved(book, tmp_path))
+    book["Data"].column_dimensions["C"].hidden = True
+    file = saved(book, tmp_path)
+    assert exchanges(file, held_out=advised(refusal(file), "held_out")[0]) == as_pairs(pairs(0, 3))
+
+
 def test_a_row_has_the_limit_of_every_format(tmp_path, monkeypatch):
     monkeypatch.setattr(workbook, "LONGEST", 100)
     file = saved(book_of(Data=[HEADER, ["Why?", "So."], ["x" * 60, "y" * 60]]), tmp_path)

@@ -19,7 +19,7 @@ from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.other_columns import others_of
 from fedgpt2.data.formats.record_values import Record
 from fedgpt2.data.formats.sheets.cells import ChosenSheet
-from fedgpt2.data.formats.split_column import HELD_OUT, SplitColumns, may_name_sides
+from fedgpt2.data.formats.split_column import HELD_OUT, SplitColumns, may_hold_sides
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import CorpusError, Remedy, UnreadableTextError
@@ -143,7 +143,7 @@ class OpenFile:
         return RecordText.of(document, place, others, side, whole) if others or whole else document
 
     def _side_of(self, others: Record) -> Side:
-        if not any(map(may_name_sides, others)):
+        if not any(map(may_hold_sides, others)):
             return ""
         side = self.split_columns.side_of(others)
         if not self.config.held_out:

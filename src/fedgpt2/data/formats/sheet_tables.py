@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
 
-from fedgpt2.config.data import NO_PERSON
+from fedgpt2.config.data import NO_FILES, NO_PERSON
 from fedgpt2.data.formats import layouts
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.column_paths import has_columns
@@ -15,6 +15,7 @@ from fedgpt2.data.formats.headers import Row, below_wide_title, first_row, has_t
 from fedgpt2.data.formats.open_file import Document, OpenFile
 from fedgpt2.data.formats.record_values import Columns, first_named
 from fedgpt2.data.formats.sheets.cells import UNCOMPUTED, Line, ShownTime, Unusable, column_name
+from fedgpt2.data.formats.split_column import is_split_column
 from fedgpt2.data.formats.text_tables import Rows, column_names, documents_of_rows
 from fedgpt2.errors import UnreadableTextError
 
@@ -118,6 +119,11 @@ def _check_hidden(file: OpenFile, header: Line, columns: Columns) -> None:
             raise UnreadableTextError(
                 f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but decides what is learnt; "
                 "unhide it, or delete it"
+            )
+        if is_split_column(name) and name not in columns and not file.config.held_out:
+            raise UnreadableTextError(
+                f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but may hold rows out; unhide "
+                f"it, or if it does not, add --data.held_out {NO_FILES}"
             )
         person = file.config.person.strip()
         if file.rules.rows_apart and name and name not in columns and person.casefold() in ("", name.casefold()):

@@ -2,11 +2,11 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
 
 from fedgpt2.config.data import NO_FILES
-from fedgpt2.data.formats.record_values import is_missing
+from fedgpt2.data.formats.record_values import is_missing, parsed
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.messages import Side
 
@@ -24,6 +24,7 @@ _VALUES: Mapping[str, Side] = {
 }
 _CERTAIN = re.compile(r"(data|dataset|trai?n(val)?test|trainvalid)?split(name|type)?|trai?n(or|val)?test")
 _POSSIBLE = re.compile(r"(data|dataset)?(set|subset|partition)(name|type)?|dataset|fold|usage")
+_OF_DETAILS = ("meta", "metadata", "info", "extra", "extrainfo")
 _LONGEST_NAME = 64  # characters
 _REMEMBERED = 1024  # names
 
@@ -36,7 +37,19 @@ def words_of(name: str) -> list[str]:
 @lru_cache(_REMEMBERED)
 def may_name_sides(column: str) -> bool:
     """Whether a column of this name may tell the side of each record."""
-    return _is_certain(column) or bool(_POSSIBLE.fullmatch("".join(words_of(column))))
+    return is_split_column(column) or bool(_POSSIBLE.fullmatch("".join(words_of(column))))
+
+
+@lru_cache(_REMEMBERED)
+def may_hold_sides(column: str) -> bool:
+    """Whether a column of this name may tell the sides, or may have objects with a key `split`."""
+    return may_name_sides(column) or "".join(words_of(column)) in _OF_DETAILS
+
+
+def is_split_key(path: str) -> bool:
+    """Whether a path such as `meta.split` is that of a key which tells the sides."""
+    column, _, key = path.partition(".")
+    return may_hold_sides(column) and is_split_column(key)
 
 
 def names_sides(column: str, values: Iterable[object]) -> bool:
@@ -45,7 +58,8 @@ def names_sides(column: str, values: Iterable[object]) -> bool:
 
 
 @lru_cache(_REMEMBERED)
-def _is_certain(column: str) -> bool:
+def is_split_column(column: str) -> bool:
+    """Whether the name of a column leaves no doubt that it tells the sides."""
     return bool(_CERTAIN.fullmatch("".join(words_of(column))))
 
 
@@ -66,6 +80,17 @@ def _side_named(value: str) -> Side:
     return sides.pop() if len(sides) == 1 and not is_title else ""
 
 
+def _marks(others: Mapping[str, object]) -> Iterator[tuple[str, object, bool]]:
+    """Yield the columns and keys that may tell a side, each with its value and whether it certainly does."""
+    for column in filter(may_hold_sides, others):
+        value = others[column]
+        details = parsed(value) if isinstance(value, str) and "split" in value.lower() else value  # as in a CSV file
+        if isinstance(details, dict):
+            yield from ((f"{column}.{key}", each, True) for key, each in details.items() if is_split_column(str(key)))
+        elif may_name_sides(column):
+            yield column, value, is_split_column(column)
+
+
 class SplitColumns:
     """The columns of one file that may tell the sides of its records.
 
@@ -80,10 +105,10 @@ class SplitColumns:
     def side_of(self, others: Mapping[str, object]) -> Side:
         """Return the side of the next record, which has these unread columns. One that holds it out prevails."""
         found: Side = ""
-        for column in filter(may_name_sides, others):
-            side = side_named(others[column])
-            if not _is_certain(column):
-                self._met[column].setdefault(side, others[column])
+        for column, value, is_certain in _marks(others):
+            side = side_named(value)
+            if not is_certain:
+                self._met[column].setdefault(side, value)
                 side = "" if "" in self._met[column] else side
             if side in HELD_OUT:
                 self.holding_out.setdefault(column)

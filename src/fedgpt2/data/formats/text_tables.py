@@ -9,6 +9,7 @@ from fedgpt2.data.formats.columns import SAMPLE_ROWS, choose_column, find_layout
 from fedgpt2.data.formats.headers import Row
 from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile
 from fedgpt2.data.formats.records import conversations_of
+from fedgpt2.data.formats.split_column import is_split_column
 
 _BATCH_CHARACTERS = 1 << 20
 _CELL_BYTES = 50  # of a string beside its characters
@@ -76,6 +77,7 @@ def _counted(
     """
     others = {name: place for place, name in enumerate(names) if name not in read}
     needed = {*read, *(name for name in names if name.casefold() == file.config.person_column.casefold())}
+    needed.update(() if file.config.held_out else filter(is_split_column, names))
     for batch in batches:
         if refusal := next((fault for name, fault in file.unusable.items() if name in needed), None):
             raise refusal

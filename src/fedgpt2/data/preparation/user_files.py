@@ -42,7 +42,7 @@ from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.columns import may_have_answers
 from fedgpt2.data.formats.open_file import SEPARATOR, LongDocument
 from fedgpt2.data.formats.parquet import SUFFIXES
-from fedgpt2.data.formats.split_column import may_name_sides
+from fedgpt2.data.formats.split_column import may_hold_sides
 from fedgpt2.data.held_out_rows import SplitRule
 from fedgpt2.data.page_source import DOCUMENTS, PageSource, Pool
 from fedgpt2.data.preparation.division import (
@@ -206,7 +206,7 @@ class Files:
         """Whether a column holds rows out, which pages of row groups cannot. Raises if nothing else can read them."""
         from fedgpt2.data.row_groups.marked_rows import split_column_of  # imported here, as `open_parquet` is
 
-        if self.config.held_out or not any(map(may_name_sides, groups.unread())):
+        if self.config.held_out or not any(map(may_hold_sides, groups.unread())):
             return False
         name = f"{self._key}-marked"
         if (column := self.store.get(_CHECKED, name)) is None:  # it is kept for starts without a network

@@ -8,8 +8,9 @@ import pyarrow.parquet as pq
 
 from fedgpt2.data.files.listing import ListedFile, Ranges
 from fedgpt2.data.formats.arrow_values import ArrowValues
-from fedgpt2.data.formats.split_column import HELD_OUT, may_name_sides, side_named
+from fedgpt2.data.formats.split_column import HELD_OUT, is_split_key, may_name_sides, side_named
 from fedgpt2.data.formats.typed_tables import first_line
+from fedgpt2.data.row_groups.decoding import Footer
 from fedgpt2.data.row_groups.source import ParquetSource
 from fedgpt2.errors import UnreadableTextError
 
@@ -19,8 +20,8 @@ def split_column_of(groups: ParquetSource) -> str:
 
     Blocking. Raises CorpusError.
     """
-    names = (name for footer in groups.probed_footers for name, _ in footer.columns if name != groups.column)
-    for column in filter(may_name_sides, dict.fromkeys(names)):
+    paths = dict.fromkeys(path for footer in groups.probed_footers for path in _paths(footer) if path != groups.column)
+    for column in (path for path in paths if may_name_sides(path) or is_split_key(path)):
         kinds = set()
         for number in range(len(groups.shards.entries)):
             kinds |= {side_named(value) in HELD_OUT for value in _values(groups, number, column)}
@@ -29,11 +30,15 @@ def split_column_of(groups: ParquetSource) -> str:
     return ""
 
 
+def _paths(footer: Footer) -> list[str]:
+    return [footer.metadata.schema.column(place).path for place in range(footer.metadata.num_columns)]
+
+
 def _values(groups: ParquetSource, number: int, column: str) -> Iterator[object]:
     """Yield the different values of each row group of a file. Only those are fetched that its footer does not tell."""
     entry = groups.shards.entries[number]
-    metadata = groups.footer(number).metadata
-    paths = [metadata.schema.column(place).path for place in range(metadata.num_columns)]
+    footer = groups.footer(number)
+    metadata, paths = footer.metadata, _paths(footer)
     if column not in paths:
         yield None
         return
@@ -46,7 +51,7 @@ def _values(groups: ParquetSource, number: int, column: str) -> Iterator[object]
             if known and known.has_min_max and known.min == known.max and known.null_count == 0:
                 values = [known.min]
             else:
-                values = table.read_row_group(group, [column], use_threads=False).column(0).unique().to_pylist()
-            yield from decoder.decoded(column, values)
+                values = table.read_row_group(group, [column], use_threads=False).flatten()[0].unique().to_pylist()
+            yield from decoder.decoded(column, values) if column in table.schema_arrow.names else values
     except (pyarrow.ArrowException, OSError, ValueError) as error:
         raise UnreadableTextError(f"{entry.path}: its column {column} is damaged ({first_line(error)})") from error
