@@ -6,8 +6,9 @@
     delimited, workbook  CSV and spreadsheets, through `headers`, `sheets/`, `sheet_tables` and `text_tables`
     parquet, arrow       through `typed_tables` and `arrow_values`; `arrow_batches` and `arrow_messages` bound the
                          memory
-    records              makes a document of each record, by its `columns` and the usual `layouts`
+    records              makes a document of each record, by its `columns` and `layout_choice` among the `layouts`
     other_columns        what a document keeps of the rest of its record; `split_column` finds its side there
+    layout_checks        refuses a layout that leaves out a part of the question
     own_words            `--data.question` and `--data.answer`, through `column_paths`; `column_advice` proposes them
     record_values        parses the values of a record, with `printed_values`; `column_names` has the usual names
     exchanges            gives roles to messages that have none

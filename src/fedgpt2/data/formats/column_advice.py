@@ -29,7 +29,8 @@ _ONE_ANSWER = re.compile(rf"((?:{'|'.join(ANSWERS)})[ _-]?)([a-z]|\d)", re.IGNOR
 _PREFERRING = {"better", "safer", "best", "preferred", "preference", "chosen", "winner"}
 _OWN_LABEL = re.compile(r"\(?[A-Z][.):]")
 _PARAGRAPH = r"\n\n"
-_AS_ANSWERS = "read them as question and answer with {}"
+AS_ANSWERS = "read them as question and answer with {}"
+AS_PLAIN = "learn only the text with {}"
 
 
 class _Choices(NamedTuple):
@@ -61,7 +62,7 @@ def proposals(columns: Columns, *, only_prompts: bool = False) -> list[Remedy]:
             for name, path in preferred
         ]
     if question and answer:
-        return [_remedy(question, _braced(_first_text(answer, paths[answer])), _AS_ANSWERS)]
+        return [_remedy(question, _braced(_first_text(answer, paths[answer])), AS_ANSWERS)]
     return []
 
 

@@ -1,10 +1,10 @@
 """Find the column with the text, or the columns with a conversation, among those of a file's records."""
 
 import re
-from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from fedgpt2.data.formats import column_advice, layouts
+from fedgpt2.data.formats import column_advice, layout_choice, layouts
+from fedgpt2.data.formats.column_advice import AS_ANSWERS, AS_PLAIN
 from fedgpt2.data.formats.column_names import (
     ANSWERS,
     CHOSEN,
@@ -17,24 +17,23 @@ from fedgpt2.data.formats.column_names import (
     words_in,
 )
 from fedgpt2.data.formats.column_paths import listed
+from fedgpt2.data.formats.layout_checks import check_layout
 from fedgpt2.data.formats.open_file import AS_TEXT, OpenFile
 from fedgpt2.data.formats.own_words import Wording
 from fedgpt2.data.formats.record_values import (
     Columns,
-    as_text,
     first_named,
     given,
     is_missing,
     is_prose,
     parsed,
-    rows_of,
+    strings_in,
 )
 from fedgpt2.data.formats.split_column import names_sides
 from fedgpt2.errors import Remedy, UnreadableTextError
 
 SAMPLE_ROWS = 200  # records by which the column is chosen
 _SAMPLE_CHARACTERS = 1 << 19  # a sample with fewer records has as many, unless it is the whole file
-_MOST_FRAMES = 4  # wordings around the values that a column repeats
 _DWARFED = 4  # a column is not advised beside a nested one that is so many times as large
 _MOST_TRIED = 3  # columns
 # Words in the names of columns
@@ -43,8 +42,6 @@ _ASKING = {
     *("frage", "pregunta"),
 }
 _ANSWERING = {*ANSWERS, "a", "answers", "reply", "summary", "antwort", "respuesta", "réponse"}
-_AS_PLAIN = "learn only the text with {}"
-_AS_ANSWERS = "read them as question and answer with {}"
 _GOOD = {"chosen", "preferred", "accepted", "good", "better", "best", "correct", "positive", "winner"}
 _BAD = {"rejected", "reject", "dispreferred", "bad", "worse", "worst", "wrong", "incorrect", "negative", "loser"}
 
@@ -58,16 +55,16 @@ def find_layout(
     """
     layout: layouts.Layout | layouts.Turns | None
     if file.config.has_wording:
-        layout = layouts.worded_layout(_wordings(file, columns, has_only_text=has_only_text), columns)
+        layout = layout_choice.worded_layout(_wordings(file, columns, has_only_text=has_only_text), columns)
     elif file.config.column:
-        layout = layouts.named_layout(file.config.column, columns)
+        layout = layout_choice.named_layout(file.config.column, columns)
     else:
         layout = _detected(file, columns)
     if layout is None:
         return None
     file.further_rules = True
     if isinstance(layout, layouts.Layout):
-        layout = layouts.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.wanted))
+        layout = layout_choice.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.wanted))
         file.has_reasoning |= bool(layout.reasoning)
         check_marks(file, layout)
     shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns
@@ -92,24 +89,24 @@ def may_have_answers(names: Iterable[str]) -> bool:
 
 def _detected(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turns | None:
     """Return the usual layout of these columns; None for plain text. Raises UnreadableTextError."""
-    layout = layouts.turns_of(columns) or layouts.layout_of(columns)
+    layout = layout_choice.turns_of(columns) or layout_choice.layout_of(columns)
     if isinstance(layout, layouts.Layout):
-        _check_layout(file, layout, columns)
+        check_layout(file, layout, columns)
     if layout:
         return layout
     sizes = [(len(values), _size(values)) for values in columns.values()]
     may_go_on = any(rows >= SAMPLE_ROWS or size >= _SAMPLE_CHARACTERS for rows, size in sizes)
-    if may_go_on and (turns := layouts.turns_of(columns, min_roles=1)):  # its rows may be sorted by role
+    if may_go_on and (turns := layout_choice.turns_of(columns, min_roles=1)):  # its rows may be sorted by role
         return turns
     texts = [name for name in columns if name.lower() in USUAL_NAMES]
     remedies = column_advice.proposals(columns, only_prompts=file.rules.only_prompts)
     if not texts:
-        lists = [name for name, values in columns.items() if layouts.holds_roleless(name, values)]
+        lists = [name for name, values in columns.items() if layout_choice.holds_roleless(name, values)]
         remedies += [
             Remedy("column", name, "if it has questions and answers in turn, read it with {}") for name in lists
         ]
     if remedies:
-        remedies += [Remedy("column", name, _AS_PLAIN) for name in texts]
+        remedies += [Remedy("column", name, AS_PLAIN) for name in texts]
         raise UnreadableTextError(f"{file.name}: has no usual layout, but {listed(columns)}", remedies=remedies)
     return None
 
@@ -139,78 +136,6 @@ def _are_nested(values: Sequence[object]) -> bool:
     return all(isinstance(parsed(value), list | dict) for value in given(values))
 
 
-def _check_layout(file: OpenFile, layout: layouts.Layout, columns: Columns) -> None:
-    """Raise UnreadableTextError if a column beside the `layout` may be a part of it, or may rule rows out."""
-    named = [*(name for name, _ in layout.roles), *filter(None, (layout.reasoning, layout.answer))]
-    texts = [name for name in columns if name.lower() in USUAL_NAMES and _strings(columns[name])]
-    if layout.answer and not layout.answers_by_calls:
-        _check_question(file, layout, columns, named)
-    if texts and layout.answer and not _repeats(texts[0], layout, columns):
-        beside = [*named[:-1], texts[0], named[-1]]
-        remedies = [Remedy("column", ",".join(named), _AS_ANSWERS)]
-        if not _gives_away(texts[0], layout, columns):
-            remedies.append(Remedy("column", ",".join(beside), "add the text to the question with {}"))
-        raise UnreadableTextError(
-            f"{file.name}: has both {texts[0]} and {' + '.join(named)}",
-            remedies=[*remedies, Remedy("column", texts[0], _AS_PLAIN)],
-        )
-    if label := layouts.doubtful_label(layout, columns):
-        raise UnreadableTextError(
-            f"{file.name}: the column {label} may hold classes, or mark bad answers; if it marks them, name it weight",
-            remedies=[Remedy("column", ",".join(named), "learn all rows with {}")],
-        )
-
-
-def _check_question(file: OpenFile, layout: layouts.Layout, columns: Columns, named: Sequence[str]) -> None:
-    """Raise UnreadableTextError if choices or a passage stand beside the question. `named`: see `_check_layout`."""
-    prompts = ["\n".join(_texts_in(row[name]) for name, _ in layout.roles) for row in rows_of(columns)]
-    question = next((name for name, role in layout.roles if role == "user"), "")
-    # Beside a preference, such columns have the answers that were compared.
-    compared = [name for name in columns if layout.rejected and "answer" in words_in(name)]
-    if unread := column_advice.left_out(columns, [*layout.columns, *compared], prompts, question):
-        # The two flags would take the messages of a preference for text.
-        remedies = [] if layout.rejected else column_advice.proposals(columns)
-        joined = ",".join([*named[:-1], *unread, named[-1]])
-        remedies = remedies or [Remedy("column", joined, "add that to the question with {}")]
-        if column_advice.answers_are_texts(columns, layout.answer):
-            remedies.append(Remedy("column", ",".join(named), "leave that out with {}"))
-        raise UnreadableTextError(f"{file.name}: has {listed(unread)} beside {' + '.join(named)}", remedies=remedies)
-
-
-def _texts_in(value: object) -> str:
-    """Return all texts in a value, such as a list of messages, without the escapes of JSON."""
-    value = parsed(value)
-    if isinstance(value, dict | list):
-        return "\n".join(map(_texts_in, value.values() if isinstance(value, dict) else value))
-    return as_text(value)
-
-
-def _frames(text: str, layout: layouts.Layout, columns: Columns) -> list[str | None]:
-    """Return what each record's `text` has beside its prompt and its answer; None unless it has both, in this order."""
-    frames: list[str | None] = []
-    for row in rows_of(columns):
-        before, answer, after = as_text(row[text]).rpartition(as_text(row[layout.answer]).strip() or "\0")
-        asked = sorted((as_text(row[name]).strip() for name, _ in layout.roles), key=len, reverse=True)
-        has_both = answer and asked and asked[0] in before
-        for part in asked:
-            before = before.replace(part, "", 1)
-        if as_text(row[layout.answer]).strip():
-            frames.append(before + after if has_both else None)
-    return frames
-
-
-def _gives_away(text: str, layout: layouts.Layout, columns: Columns) -> bool:
-    frames = _frames(text, layout, columns)
-    return 2 * frames.count(None) < len(frames)
-
-
-def _repeats(text: str, layout: layouts.Layout, columns: Columns) -> bool:
-    """Whether a column only puts the same few words around the other columns, as Alpaca's `text` does."""
-    frames = Counter(_frames(text, layout, columns))
-    usual = sum(count for frame, count in frames.most_common(_MOST_FRAMES) if frame is not None)
-    return usual > 0.9 * frames.total()
-
-
 def check_one_reading(file: OpenFile, columns: Columns) -> None:
     """Raise UnreadableTextError if a table that has no usual layout has a text, and perhaps the answer to it.
 
@@ -227,7 +152,7 @@ def check_one_reading(file: OpenFile, columns: Columns) -> None:
         pair = ",".join(filter(None, (system, texts[0], answer)))
         raise UnreadableTextError(
             f"{file.name}: has {texts[0]} and {answer}",
-            remedies=[Remedy("column", pair, _AS_ANSWERS), Remedy("column", texts[0], _AS_PLAIN)],
+            remedies=[Remedy("column", pair, AS_ANSWERS), Remedy("column", texts[0], AS_PLAIN)],
         )
 
 
@@ -244,7 +169,7 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
         file.columns.setdefault(fitting[0])
         return fitting[0]
     longest = sorted(
-        fitting or filter(lambda name: _strings(columns[name]), columns), key=lambda name: -_size(columns[name])
+        fitting or filter(lambda name: strings_in(columns[name]), columns), key=lambda name: -_size(columns[name])
     )
     # A title or an id is no substitute for the nested values that make up most of a record.
     nested = [_size(values) for values in columns.values() if any(isinstance(each, dict | list) for each in values)]
@@ -262,7 +187,7 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
     remedies = [Remedy("column", name, "choose one with {}") for name in likely]
     if fitting:
         if pair := _question_and_answer(fitting):
-            remedies.append(Remedy("column", ",".join(pair), _AS_ANSWERS))
+            remedies.append(Remedy("column", ",".join(pair), AS_ANSWERS))
         raise UnreadableTextError(f"{file.name}: text in {', '.join(fitting)[:300]}", remedies=remedies)
     raise UnreadableTextError(
         f"{file.name}: no text column{wanted and ' '}{wanted}, it has {', '.join(columns)[:300] or 'none'}",
@@ -290,16 +215,12 @@ def _is_bad(name: str) -> bool:
     return name.lower() in REJECTED or bool(words_in(name) & _BAD)
 
 
-def _strings(values: Sequence[object]) -> list[str]:
-    return [each for each in values if isinstance(each, str) and each]
-
-
 def _size(values: Sequence[object]) -> int:
     return len(str(values))
 
 
 def _candidates(columns: Columns) -> list[str]:
-    texts = {name: _strings(values) for name, values in columns.items()}
+    texts = {name: strings_in(values) for name, values in columns.items()}
     usual = [name for name in columns if name.lower() in USUAL_NAMES]
     if usual or len(columns) == 1:
         return [name for name in usual if texts[name]] or usual or list(columns)

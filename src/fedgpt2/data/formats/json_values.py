@@ -6,7 +6,7 @@ from collections.abc import Container, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
-from fedgpt2.data.formats import layouts
+from fedgpt2.data.formats import layout_choice
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
 from fedgpt2.data.formats.messages import as_turns
@@ -154,7 +154,7 @@ def _table(whole: Any, file: OpenFile) -> Sequence[object]:  # noqa: ANN401
 
 def _is_conversation(whole: dict[str, Any]) -> bool:
     """Whether an object is one conversation; with lists of questions and of answers, it is a table by column."""
-    layout = layouts.layout_of({name: [value] for name, value in whole.items()})
+    layout = layout_choice.layout_of({name: [value] for name, value in whole.items()})
     if layout is None:
         return False
     values = [whole[name] for name in layout.text_columns if name != "system"]

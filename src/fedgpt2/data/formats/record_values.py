@@ -60,6 +60,11 @@ def given(values: Iterable[object]) -> list[object]:
     return [value for value in values if not is_missing(value)]
 
 
+def strings_in(values: Iterable[object]) -> list[str]:
+    """Return the values that are strings, and not empty."""
+    return [each for each in values if isinstance(each, str) and each]
+
+
 def rows_of(columns: Columns) -> Iterator[Record]:
     """Yield the records that have these columns."""
     return (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=False))

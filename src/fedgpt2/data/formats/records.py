@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from fedgpt2.data.formats.chat_exports import records_in
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, check_marks, choose_column, find_layout
-from fedgpt2.data.formats.layouts import Layout, Turns, worded_layout
+from fedgpt2.data.formats.layout_choice import worded_layout
+from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.message_trees import Roots, branches
 from fedgpt2.data.formats.messages import joined, role_of
 from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile

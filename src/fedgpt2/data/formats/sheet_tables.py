@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 
 from fedgpt2.config.data import NO_FILES, NO_PERSON
-from fedgpt2.data.formats import layouts
+from fedgpt2.data.formats import layout_choice
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.column_paths import has_columns
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
@@ -45,7 +45,9 @@ class SheetTable:
         columns = self.columns
         if wanted:
             return has_columns(wanted, columns)
-        return bool(first_named(columns, USUAL_NAMES) or layouts.turns_of(columns) or layouts.layout_of(columns))
+        return bool(
+            first_named(columns, USUAL_NAMES) or layout_choice.turns_of(columns) or layout_choice.layout_of(columns)
+        )
 
 
 def first_table(lines: Iterable[Line], hidden_columns: frozenset[int], wanted: str) -> SheetTable | None:
@@ -111,11 +113,11 @@ def _table(lines: Sequence[Line], wanted: str) -> SheetTable:
 def _check_hidden(file: OpenFile, header: Line, columns: Columns) -> None:
     """Raise UnreadableTextError if a hidden column is one without which the others would mean something else."""
     wanted = [name.strip() for name in (file.config.wanted, *file.config.wanted.split(","))]
-    has_conversations = len(wanted) > 2 or layouts.turns_of(columns) or layouts.layout_of(columns)
+    has_conversations = len(wanted) > 2 or layout_choice.turns_of(columns) or layout_choice.layout_of(columns)
     for column, text in (header.hidden_cells or {}).items():
         name = text.strip()
         is_wanted = any(has_columns(each, [name]) and not has_columns(each, columns) for each in wanted)
-        if name and name not in columns and (is_wanted or (has_conversations and layouts.governs_rows(name))):
+        if name and name not in columns and (is_wanted or (has_conversations and layout_choice.governs_rows(name))):
             raise UnreadableTextError(
                 f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but decides what is learnt; "
                 "unhide it, or delete it"
@@ -148,7 +150,7 @@ def _refusal(file: OpenFile, column: int, number: int, cell: Unusable) -> Unread
 def _rows(file: OpenFile, table: SheetTable, lines: Iterable[Line]) -> Rows:
     """Yield the cells of the table's columns, and count those beside it."""
     columns, blanks, inside = [*table.names], [""] * len(table.names), frozenset(table.names)
-    turns = None if file.config.wanted else layouts.turns_of(table.columns)
+    turns = None if file.config.wanted else layout_choice.turns_of(table.columns)
     order = turns.order if turns else ""
     for number, cells, _, _ in lines:
         row: Row = [*map(cells.get, columns, blanks)]
