@@ -16,7 +16,11 @@ from fedgpt2.errors import UsageError
 from fedgpt2.setting_fields import Auto, path_of
 
 FILE_VARIABLE = f"{ENV_PREFIX}_CONFIG"  # names a file as `--config` does
-_FREE_TEXT = ("prompt",)  # the settings that may have several lines
+_FREE_TEXT = (
+    "data.question",
+    "data.answer",
+    "prompt",
+)  # the settings that may have several lines
 
 
 def from_environment(flags: Sequence[Flag]) -> dict[str, Any]:

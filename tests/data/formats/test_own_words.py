@@ -133,6 +133,12 @@ def test_records_in_memory_take_the_same_words(tmp_path):
     assert chats == [["user: Pick:\nlamp\nit's é\nrope", "learnt: it's é"]] * 3
 
 
+def test_a_file_of_settings_may_have_line_breaks_in_the_words(tmp_path):
+    (path := tmp_path / "run.toml").write_text('[data]\nquestion = "Say:\\n{a}"\nanswer = """{b}\nBye."""\n')
+    config = from_python(TrainConfig(), path, {}).data
+    assert (config.question, config.answer) == ("Say:\n{a}", "{b}\nBye.")
+
+
 def test_parquet_with_a_text_column_is_not_read_by_row_groups(tmp_path):
     rows = [{"text": f"Shelf {n} holds a kettle.", "shelf": n} for n in range(400)]
     corpus = opened(written(tmp_path, rows, "parquet"), tmp_path, question="And shelf {shelf}?", answer="{text}")
