@@ -39,6 +39,8 @@ TENTH_ROUNDS = {"protected": 10, "open": 10, "uneven": 10, "helped": 9}  # `make
 ELEVENTH = "63be489-runs"
 ELEVENTH_ROUNDS = {"alone": 10, "tabled": 10, "mined": 10, "persons": 10, "speculated": 11}  # see `make_eleventh`
 
+ROWS_ARCHIVE = "63be489-rows"  # see `make_rows`
+
 PROJECT = "8fc1136-project"
 
 HONEST = ("R0", "R1", "R2", "R3")
@@ -146,7 +148,7 @@ def unpack(name, folder):
     stems |= dict.fromkeys(SEVENTH_FLAGS, SEVENTH) | dict.fromkeys(EIGHTH_FLAGS, EIGHTH)
     stems |= dict.fromkeys(GEMMA_FLAGS, GEMMA) | {"wrapped": WRAPPED} | dict.fromkeys(NINTH_ROUNDS, NINTH)
     stems |= {"host": "7f18a07-convicted", "run": "38efb05-conversations"} | dict.fromkeys(TENTH_ROUNDS, TENTH)
-    stems |= dict.fromkeys(ELEVENTH_ROUNDS, ELEVENTH)
+    stems |= dict.fromkeys(ELEVENTH_ROUNDS, ELEVENTH) | dict.fromkeys(("marked", "lined", "passed"), ROWS_ARCHIVE)
     stems |= {run: f"{commit}-tables" for commit, runs in TABLE_RUNS.items() for run in runs}
     with tarfile.open(fileobj=io.BytesIO(_decompressed(stems[name]))) as archive:
         archive.extractall(folder, **TAR_FILTER)  # noqa: S202  (our own archive)

@@ -84,7 +84,7 @@ def test_kept_rows_need_neither_a_former_reader_nor_the_cache_again(tmp_path, mo
     trained(tmp_path, "floats", rounds=3, data__cache="first-cache")
     fedgpt2.backup("floats", "copy")
     shutil.rmtree("first-cache")
-    monkeypatch.delattr("fedgpt2.run.migration.rows.FormerFile")
+    monkeypatch.delattr("fedgpt2.run.migration.readers.FormerFile")
 
     run, said = trained(tmp_path, "copy", rounds=4, data__cache="second-cache")
 
@@ -180,8 +180,8 @@ def test_a_new_run_reports_no_row_that_was_trained_on_in_another_spelling(tmp_pa
 def test_a_migrated_run_knows_its_rows_when_more_are_added(tmp_path):
     unpack("plain", tmp_path)
     before = {asked for asked, _ in held_out("plain")}
-    trained(tmp_path, "plain", rounds=3)
-    assert not (tmp_path / "plain" / "kept-rows").exists()
+    _, said = trained(tmp_path, "plain", rounds=3)
+    assert "former rows" not in said
     append_rows("plain.csv")
 
     run, _ = trained(tmp_path, "new", rounds=1, model__init="plain", data__source="plain.csv")

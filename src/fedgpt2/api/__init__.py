@@ -10,6 +10,6 @@ runs                reads a stored run, and chooses its weights; `run_data` open
 simulation          runs a simulation
 evidence            checks a follower's evidence against a leader
 settings            makes settings from flags or keywords; `in_memory_data` stores the records among them
-language_model      opens any model; `provenance` says what it was trained on
+language_model      opens any model; `provenance` says what it was trained on, with `site_split` for sites
 result_tables       writes the tables of `sample` and `evaluate`; `progress_bar` shows their progress
 """

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from fedgpt2.api.runs import OWN_WALLET, run_folder
 from fedgpt2.config import path_of
+from fedgpt2.data.records.matching import IN_MEMORY
 from fedgpt2.errors import CheckpointError, UsageError
 from fedgpt2.model.pretrained.bases.safekeeping import INITIAL, KEPT
 from fedgpt2.run.checkpoints import check_complete
@@ -25,7 +26,7 @@ _FILES = (
     *("config.json", "manifest.json", "tokenizer.json", RECIPE_FILE, *FORMER_FILES),
     *("evaluation.key", "scores.json", "invitations.json", "base.json", SAMPLES_FILE, OWN_LOSSES_FILE),
 )
-_FOLDERS = (KEPT, INITIAL, KEPT_ROWS, OWN_WALLET, "records")  # the last has data that came from memory
+_FOLDERS = (KEPT, INITIAL, KEPT_ROWS, OWN_WALLET, IN_MEMORY)
 _ATTEMPTS = 5  # a validator may remove the checkpoint before it is secured
 
 
@@ -60,7 +61,7 @@ def _copy(source: Path, out: Path, most: int) -> int:
             shutil.copy2(source / name, out)
     for name in _FOLDERS:
         if (source / name).is_dir():
-            shutil.copytree(source / name, out / name)
+            shutil.copytree(source / name, out / name, ignore=shutil.ignore_patterns(".*.tmp"))
     _copy_own_site(source, out)
     with _folder_in(source if os.access(source, os.W_OK) else out.parent) as secured:
         for _ in range(_ATTEMPTS):

@@ -1,6 +1,7 @@
 """Take training data from memory: a `datasets.Dataset` or `DatasetDict`, a DataFrame, or a list of records.
 
-It is written as JSON Lines under the digest of its content. So miners and a resumed run read it like any other file.
+It is written as JSON Lines under the digest of its content. So it is read like any other file, and a run
+removes that at its end if it keeps the records.
 """
 
 import json

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 
 from fedgpt2.api.exporting.model_card import is_export
 from fedgpt2.api.runs import holds_run
+from fedgpt2.api.site_split import is_split_as_trained
 from fedgpt2.config import DataSource
-from fedgpt2.config.data import OFF, READING
+from fedgpt2.config.data import NO_FILES, OFF, READING
 from fedgpt2.data.formats.open_file import Document
 from fedgpt2.data.held_out_rows import Seen, Sides, SplitRule
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
@@ -17,8 +18,9 @@ from fedgpt2.data.packing.packed_pages import packed_for
 from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
 from fedgpt2.data.reading_rules import NO_SPLIT
+from fedgpt2.data.records.matching import IN_MEMORY
+from fedgpt2.data.sites.kept_held_out import held_out_rows, kept_held_out
 from fedgpt2.data.sites.own_data import count_held_out, open_own, split_rule
-from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate
@@ -30,10 +32,11 @@ from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.model.tokenizer.ref import MOST_BYTES
 from fedgpt2.run.input_paths import located_data
 from fedgpt2.run.migration.manifest import export_has_todays_split, rules_differ
-from fedgpt2.run.migration.releases import run_info
+from fedgpt2.run.migration.releases import is_before_records, run_info
 from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.recipe import read_recipe, run_around
-from fedgpt2.run.recipe_file import OwnFiles
+from fedgpt2.run.recipe_file import KEPT_ROWS, OwnFiles
+from fedgpt2.run.respelt_rows import respelt_rows
 from fedgpt2.run.run_info import RunInfo
 from fedgpt2.run.trained_rows import DRAW_FACT, published_draw
 from fedgpt2.setting_fields import Auto
@@ -71,10 +74,18 @@ class Origin:
 
     def seen_in(self, source: DataSource) -> Seen:
         """Return the rows of `source` that the model is known, or likely, to have been trained on."""
+        if self.sides and self.run and self.was_trained_on(source) and not isinstance(source.source, Auto):
+            return self.sides.seen | respelt_rows(source, self.run, self.sides)
         if self.sides:
             return self.sides.seen if self.was_trained_on(source) else Seen(self.sides.seen.keys)
         is_known = self.lowest_draw is not None and self.was_trained_on(source)
         return Seen.from_draw(0.0 if self.trained_on_all else self.lowest_draw or 0.0) if is_known else Seen()
+
+    def with_records(self, source: DataSource) -> DataSource:
+        """Return `source` with the records that the run keeps, if it names the run's data."""
+        if self.run is None or source.kept_rows or not self.was_trained_on(source):
+            return source
+        return replace(source, kept_rows=str(self.run / KEPT_ROWS))
 
     def unfit_to_report(self, source: DataSource) -> Seen:
         """Return the rows that a split of `source` must not call held out."""
@@ -136,7 +147,7 @@ class Origin:
             return self.has_run
         named = PurePath(_place(source.source))
         trained = PurePath(_place(self.data.source))
-        if not self.has_run or trained.parent.name == "records":  # those from memory are named by their digest
+        if not self.has_run or trained.parent.name == IN_MEMORY:  # those from memory are named by their digest
             return named.name == trained.name
         return os.path.realpath(named) == os.path.realpath(trained)
 
@@ -186,6 +197,8 @@ class SitesOrigin(Origin):
     sites: Manifest  # by which they have read their files
     own: OwnFiles | None = None  # of the host as a site
     is_here: bool = False  # see `has_run`
+    run_id: str = ""
+    is_earlier: bool = False  # whether the sites may have read their files otherwise than this version does
 
     def unfit_to_report(self, source: DataSource) -> Seen:
         """See `Origin`. All sites split by one rule."""
@@ -236,7 +249,11 @@ class SitesOrigin(Origin):
             raise UsageError(
                 f"sites of {self.name} have held out whole persons; add --data.person as your site has had it, or none"
             )
-        rows = [row.content for unit in read_units(config).all if unit.is_held_out for row in unit.rows]
+        is_kept = self.run and self.was_trained_on(typed) and not typed.held_out
+        rows = kept_held_out(self.run / KEPT_ROWS) if self.run and is_kept else None
+        if rows is None:
+            self._check_split(typed, config)
+            rows = held_out_rows(config)
         if not rows:
             raise _holds_nothing_out(config)
         return HeldOutRows(self.sites, rows, config.source)
@@ -245,6 +262,7 @@ class SitesOrigin(Origin):
         """See `Origin`. Blocking. Raises CorpusError, and UsageError if the site holds nothing out."""
         config = self._own_files(typed)
         try:
+            self._check_split(typed, config)
             with closing(open_own(config, self.sites, tokenizer)) as data:
                 holds_out = count_held_out(data, 1)
         except CorpusError as error:
@@ -254,6 +272,18 @@ class SitesOrigin(Origin):
         if not holds_out:
             raise _holds_nothing_out(config)
         return config, self.sites
+
+    def _check_split(self, typed: DataSource, config: DataSource) -> None:
+        """Raise UsageError unless it is certain that the site has not trained on what `config` now holds out."""
+        hosted = self.run if self.was_trained_on(typed) else None
+        is_known = self.own.knows_split if hosted and self.own else not self.is_earlier
+        if is_known or typed.held_out not in ("", NO_FILES, OFF):
+            return
+        if not is_split_as_trained(config, self.sites, self.run_id, hosted):
+            raise UsageError(
+                f"an earlier version may have read {config.source} otherwise, so {self.name} may have been trained on "
+                "what is now held out; name a file of other data with --data.source, and leave out --only_held_out"
+            )
 
     def _own_files(self, typed: DataSource) -> DataSource:
         config = self.split_as_trained(typed)
@@ -281,10 +311,16 @@ def origin_of(name: str) -> Origin:
         return _of_run(name, folder)
     origin = _of_export(name, folder) if is_export(folder) else Origin(name)
     if not origin.has_run and (sites := _sites_manifest(folder)):  # also in the folder that a site has got
-        draw = (read_json(folder / "run.json", dict[str, Any]) or {}).get(DRAW_FACT)
-        lowest_draw = 0.0 if draw == 0 else None  # as with persons
+        facts = read_json(folder / "run.json", dict[str, Any]) or {}
+        versions = facts.get("versions")
         return SitesOrigin(
-            name, origin.init, had_conversations=bool(sites.template), lowest_draw=lowest_draw, sites=sites
+            name,
+            origin.init,
+            had_conversations=bool(sites.template),
+            lowest_draw=0.0 if facts.get(DRAW_FACT) == 0 else None,  # as with persons
+            sites=sites,
+            run_id=str(facts.get("run_id", "")),
+            is_earlier=isinstance(versions, dict) and is_before_records(versions),
         )
     return origin
 
@@ -349,10 +385,14 @@ def _of_run(name: str, run: Path) -> Origin:
         sides=recipe.sides,
         lowest_draw=0.0 if data.person_column else published_draw(recipe, manifest),
     )
-    if manifest and manifest.has_sites:  # the file of a validator that has no site of its own is only an example
-        origin = replace(origin, had_conversations=bool(manifest.template), data=data if recipe.own else None)
-        return SitesOrigin(**vars(origin), sites=manifest, own=recipe.own, is_here=True)
     info = run_info(run)
+    if manifest and manifest.has_sites:  # the file of a validator that has no site of its own is only an example
+        origin = replace(origin, had_conversations=bool(manifest.template))
+        origin = replace(origin, data=data, run=run) if recipe.own else origin
+        run_id, is_earlier = (info.run_id, is_before_records(info.versions)) if info else ("", False)
+        return SitesOrigin(
+            **vars(origin), sites=manifest, own=recipe.own, is_here=True, run_id=run_id, is_earlier=is_earlier
+        )
     is_unknown = manifest.trained_on_held_out if manifest else info and info.reading_unconfirmed
     return replace(origin, data=data, manifest=manifest, info=info, run=run, knows_split=not is_unknown)
 

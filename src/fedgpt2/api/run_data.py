@@ -6,6 +6,7 @@ from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.sources import open_corpus
 from fedgpt2.errors import CorpusError
+from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.settings import stored_model
 from fedgpt2.run.tokenizer import stored_tokenizer
 
@@ -25,7 +26,7 @@ def corpus_of(run: StoredRun) -> Corpus:
     settings = run.facts["settings"]
     chosen = {name: run.facts[name] for name in ("max_pages", "span") if run.facts.get(name)}  # as in the manifest
     stored = {name: tuple(value) if isinstance(value, list) else value for name, value in settings["data"].items()}
-    config = Data(**stored | chosen)
+    config = data_as_read(Data(**stored | chosen | {"kept_rows": ""}), run.path)
     begun = read_manifest(run.path)
     tokenizer = stored_tokenizer(run.path, stored_model(settings, run.shape))
     corpus = open_corpus(config, run.shape.window, run.facts["seed"], tokenizer=tokenizer, begun=begun)

@@ -98,7 +98,7 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
     """Return the settings of a call such as `train(config, rounds=5, model={"preset": "nano"})`.
 
     `config`: a TOML file; or complete settings, which only the keywords change. Raises UsageError.
-    `data.source`, `data.held_out` and `data.own` may be records in memory, which are stored in the run directory.
+    `data.source`, `data.held_out` and `data.own` may be records in memory, which pass through the run directory.
     """
 
     from fedgpt2.api.in_memory_data import (  # Windows cannot import it, and gets a refusal first
@@ -116,9 +116,11 @@ def from_python(defaults: S, config: "S | str | os.PathLike[str] | None", keywor
     in_memory = [key for key in ("data.source", "data.held_out", "data.own") if is_in_memory(keywords.get(key))]
     tables = {key: keywords.pop(key) for key in in_memory}
     if tables:
+        from fedgpt2.data.records.matching import IN_MEMORY  # imported here, since that loads numpy and all readers
+
         values = values_of(_from_keywords(defaults, config, keywords))
         home = path_of("--run.dir", values.get("run.dir") or values["data.cache"]).absolute()
-        keywords |= {key: store_records(table, home / "records") for key, table in tables.items()}
+        keywords |= {key: store_records(table, home / IN_MEMORY) for key, table in tables.items()}
     return _from_keywords(defaults, config, keywords)
 
 

@@ -54,6 +54,7 @@ from fedgpt2.reporting.observe.log_format import lines_for
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.run.migration.releases import run_info
 from fedgpt2.run.recipe_file import KEPT_ROWS
+from fedgpt2.run.trained_rows import with_initial_records
 from fedgpt2.setting_fields import Auto, part_of
 from fedgpt2.system.free_ports import free_ports, is_free
 from fedgpt2.system.launch.process_group import ProcessGroup
@@ -96,7 +97,7 @@ def train(
         make_private(folder)
     with exclusive(folder / "logs", _IN_USE), ExitStack() as shares:
         if not _is_one_miner(chosen):
-            if needs_upgrade(validator):  # the miners read its kept rows as soon as they start
+            if needs_upgrade(validator):  # the miners read its kept records as soon as they start
                 upgrade_run(validator, last.notice)
             validator, miners = _sharing(validator, miners, shares, last)
         machine = None
@@ -267,9 +268,11 @@ def _is_one_miner(config: TrainConfig) -> bool:
 
 def _miner_data(config: TrainConfig) -> MinerSource:
     data = MinerSource.of(config.data)
-    if not config.data.sites:
-        return replace(data, kept_rows=data.kept_rows or str(path_of("--run.dir", config.run.dir) / KEPT_ROWS))
-    return replace(data, source=MinerConfig().data.source, own=data.source)
+    if config.data.sites:
+        data = replace(data, source=MinerConfig().data.source, own=data.source)
+    else:
+        data = with_initial_records(config, data)
+    return replace(data, kept_rows=data.kept_rows or str(path_of("--run.dir", config.run.dir) / KEPT_ROWS))
 
 
 def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:

@@ -49,8 +49,8 @@ class DataSource(Settings):
     )
     kept_rows: str = setting(
         "",
-        "a copy of the folder kept-rows of a migrated run",
-        note="Its miners and new followers need it if the run keeps an earlier version's reading of its files.",
+        "a copy of a run's folder kept-rows, whose records are read in place of the same files",
+        note="A run uses its own without this flag. See kept-records.md.",
     )
     person: str = setting(
         "",

@@ -4,6 +4,7 @@ From files to batches; the folders have maps of their own:
 
     sources              opens `--data.source`: the `embedded_corpus`, `row_groups/` of parquet, or a user's files
     files/, formats/     list these files, and read their documents by the `reading_rules`
+    records/             is the one form in which they are passed on, and in which a run keeps them
     preparation/         holds some documents out (`held_out_rows`), and makes pages (`page_source`) of all
     packing/             packs conversations into sequences with loss masks; `token_cache` tokenises plain text
     new_manifest         describes the result in a `manifest`, with the `sequence_length` that it suits

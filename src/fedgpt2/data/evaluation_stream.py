@@ -9,7 +9,7 @@ from operator import itemgetter
 import numpy as np
 
 from fedgpt2.batch import Batch
-from fedgpt2.data.files.opening import check_files
+from fedgpt2.config.data import NO_FILES
 from fedgpt2.data.ngrams import crossed_losses
 from fedgpt2.data.page_source import DOCUMENTS, Pool
 from fedgpt2.data.preparation.division import in_one_stream
@@ -27,18 +27,18 @@ _COUNTED_PAGES = 256  # of about 64 kB, from which the simple models learn
 
 def read_whole(files: Files, template: ChatTemplate) -> PreparedSource:
     """Read all documents, in their order, into the pages of the assign pool. Blocking. Raises as `Files.open` does."""
-    config, rules = replace(files.config, held_out="none"), replace(files.rules, template=template)
-    check_files(files.listing, config, rules)
+    files = files.by(replace(files.rules, template=template))
+    records = replace(files, config=replace(files.config, held_out=NO_FILES)).records()
     with files.store.writing(_KIND, _NAME) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
         spool = Spool(draft.file, index)
-        spool.fill(files.listing, config, rules, files.progress)
+        spool.fill(records, NO_FILES, files.rules.split, files.progress)
         if not spool.size:
             raise UnreadableTextError(f"{files.listing.name}: has no text")
         finish(spool, in_one_stream(spool), RENDERED if spool.rendered else DOCUMENTS, template)
         source = PreparedSource.open(draft.file, files.store.folder / _KIND / _NAME, files.store)
     if source is None:
         raise CorpusError(f"{files.store.folder}: does not keep what is written; --data.cache names another folder")
-    return source.beside(files.listing.beside)
+    return replace(source.beside(files.listing.beside), keep=files.keep)
 
 
 @dataclass(frozen=True)

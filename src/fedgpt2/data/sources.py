@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from fedgpt2.config import Data, DataSource
@@ -26,6 +27,7 @@ from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.reading_report import Account
 from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_QUESTION, reading_of
+from fedgpt2.data.records.kept import RECORDS, discard
 from fedgpt2.data.sequence_length import check_length, fitted_length, suits_slots
 from fedgpt2.data.token_cache import TokenCache
 from fedgpt2.errors import ConversationsError, CorpusError, UsageError
@@ -125,6 +127,16 @@ def check_source(config: DataSource, progress: Progress | None = None) -> PageSo
         return files.by(replace(files.rules, passes_damage=True)).open()  # a begun run may have such files
     except ConversationsError:
         return None
+
+
+def keep_records(source: PageSource, folder: Path) -> None:
+    """Keep the records of a source in a run's `folder`, for `--data.kept_rows`, in place of any others. Blocking.
+
+    Only a user's files have any, up to `MOST_BYTES`. Raises CorpusError, DiskFullError or RunDirectoryError.
+    """
+    text = source.unpacked or source if isinstance(source, PreparedSource) else source
+    keep: Callable[[Path], None] = getattr(text, "keep", None) or discard
+    keep(folder / RECORDS)
 
 
 def notices(source: PageSource) -> list[str]:

@@ -8,6 +8,7 @@
     chat_template     the template of a new or resumed run
     tokenizer         its tokeniser, which may be trained on its data
     trained_rows      the rows that its initial model may have been trained on
+    respelt_rows      those that a stored run cannot recognise in another reading of its files
     checkpoints       weights and optimizer; `checkpoint_state` is their state.json, and `write_budget` times them
     ledger            the database of the finished rounds
     rounds_file       rounds.jsonl, a readable copy of the rounds

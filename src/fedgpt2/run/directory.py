@@ -9,6 +9,7 @@ import hashlib
 import json
 import re
 import secrets
+import shutil
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
@@ -18,11 +19,15 @@ from typing import Any, Protocol
 import msgspec
 
 from fedgpt2.config import Model, ValidatorConfig, path_of
+from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.config.model import preset_of
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.held_out_windows import key_digest
 from fedgpt2.data.manifest import Manifest, read_manifest, write_manifest
 from fedgpt2.data.reading_rules import Reading, reading_of
+from fedgpt2.data.records.kept import RECORDS
+from fedgpt2.data.records.matching import IN_MEMORY
+from fedgpt2.data.sources import keep_records
 from fedgpt2.errors import CheckpointError, DiskFullError, OtherOptimizerError, RunDirectoryError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.pretrained.bases.origin import describe, read_origin, write_origin
@@ -41,7 +46,7 @@ from fedgpt2.run.ledger.receipts import Outbox
 from fedgpt2.run.ledger.statements import Signed
 from fedgpt2.run.ledger.tables import FORMAT
 from fedgpt2.run.recipe import full_path, new_recipe, read_recipe, with_place
-from fedgpt2.run.recipe_file import write_recipe
+from fedgpt2.run.recipe_file import KEPT_ROWS, write_recipe
 from fedgpt2.run.rounds_file import append_round, mend_lines
 from fedgpt2.run.run_info import Identity, RunInfo, package_versions, read_info, write_info
 from fedgpt2.run.settings import (
@@ -395,6 +400,8 @@ def open_run_directory(
             write_recipe(path, with_place(recipe, config.data, path))
             if template and not has_checkpoint(path):
                 keep_initial(config.model.init, path, has_adapters=bool(config.model.shape.lora))
+            if not (manifest.has_sites and has_checkpoint(path)):  # a host keeps its own once the run has taken them
+                keep_records(data.source, path / KEPT_ROWS)
             write_manifest(path, manifest)
             directory = RunDirectory(path, config, manifest, ledger, key, found)
             directory.locked = locked
@@ -407,6 +414,23 @@ def open_run_directory(
             yield directory
             with contextlib.suppress(DiskFullError):  # harmless: the next start then sends these receipts once more
                 ledger.settle(directory.outbox.delivered())
+            _remove_passed_data(config, path)
+
+
+def _remove_passed_data(config: ValidatorConfig, path: Path) -> None:
+    """Remove the files through which data from memory has passed, if the run keeps their records."""
+    passed = (path / IN_MEMORY).resolve()
+    places = {
+        Path(each).resolve() for each in (config.data.source, config.data.held_out) if each not in ("", NO_FILES, OFF)
+    }
+    is_kept = (path / KEPT_ROWS / RECORDS).is_file() and has_checkpoint(path)
+    if not (is_kept and all(place.parent == passed for place in places)):  # a changed file beside them needs them again
+        return
+    with disk_errors(passed):
+        for place in filter(Path.is_dir, places):
+            shutil.rmtree(place)
+        if passed.is_dir() and not any(passed.iterdir()):
+            passed.rmdir()
 
 
 def _join_run(path: Path, ledger: Ledger, run_id: str) -> None:

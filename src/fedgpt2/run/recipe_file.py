@@ -13,7 +13,7 @@ from fedgpt2.model.pretrained.extras import Extras
 from fedgpt2.system.storage.files import disk_errors, write_durably
 
 RECIPE_FILE = "recipe.msgpack"
-KEPT_ROWS = "kept-rows"  # the folder of `data.files.kept_rows`, if the run has any
+KEPT_ROWS = "kept-rows"  # the folder of the records that the run keeps (`data.records`)
 
 
 class OwnFiles(Struct, frozen=True):
@@ -23,6 +23,7 @@ class OwnFiles(Struct, frozen=True):
     holds_out: bool
     system: str = ""  # see `Reading`
     variables: dict[str, Any] = {}
+    knows_split: bool = False  # whether it is certain that the run has always split them as it does now
 
 
 class Recipe(Struct, frozen=True, kw_only=True):

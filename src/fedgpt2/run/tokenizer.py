@@ -13,6 +13,7 @@ from msgspec import UNSET
 
 from fedgpt2.config import Model, ValidatorConfig
 from fedgpt2.data.disk_cache import Store
+from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.permutation import Permutation
 from fedgpt2.data.preparation.rendering import Rendered
@@ -51,6 +52,11 @@ def store_tokenizer(path: Path, tokenizer: Tokenizer) -> None:
     """Write a tokeniser other than GPT-2's into a run directory. Raises DiskFullError or RunDirectoryError."""
     if isinstance(tokenizer, CustomTokenizer):
         write_durably(path / _TOKENIZER_FILE, tokenizer.file)
+
+
+def tokenizer_of(run: Path, manifest: Manifest) -> Tokenizer:
+    """Return the tokeniser that the `manifest` of the run in a folder names."""
+    return stored_tokenizer(run, Model()) if manifest.own_tokenizer else GPT2Tokenizer(manifest.added_tokens)
 
 
 def stored_tokenizer(path: Path, model: Model) -> Tokenizer:

@@ -44,7 +44,7 @@ from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.run_info import read_info
 from fedgpt2.run.settings import resolve_for_run, settings_json
 from fedgpt2.run.tokenizer import run_tokenizer
-from fedgpt2.run.trained_rows import earlier_rows, first_split
+from fedgpt2.run.trained_rows import earlier_rows, first_split, with_initial_records
 from fedgpt2.validator.context import RunContext, build_context
 from fedgpt2.validator.initial_weights import fetch_base, fetch_initial_weights
 from fedgpt2.validator.machine_requirements import check_machine
@@ -74,7 +74,7 @@ def open_text(config: ValidatorConfig, progress: Progress | None = None) -> Corp
             f"--run.dir {config.run.dir} is the folder of the data set; name another, which may lie inside it"
         )
     data = data_as_read(data_of(config, begun), path_of("--run.dir", config.run.dir))
-    source = open_source(data, begun, progress, run_template(config), first_split(config))
+    source = open_source(with_initial_records(config, data), begun, progress, run_template(config), first_split(config))
     corpus = divide(
         source,
         config.data,

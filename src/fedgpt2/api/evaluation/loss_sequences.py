@@ -71,7 +71,7 @@ def evaluated_text(
     if seq_len and seq_len > shape.block_size:
         raise UsageError(f"--seq_len {seq_len}: the model's context length is {shape.block_size} tokens")
     origin = origin_of(model.name)
-    files = None if only_held_out else _whole_files(source)
+    files = None if only_held_out else _whole_files(origin.with_records(source))
     if not files and system is not None:
         raise UsageError("--system would change which conversations are held out; name a file that is measured whole")
     try:
@@ -102,6 +102,7 @@ def has_both_sides(model: LanguageModel, source: DataSource) -> bool:
     """Whether `source` is measured whole, and has both the rows that the model's run trained on and held-out ones."""
     origin = origin_of(model.name)
     sides = origin.sides
+    source = origin.with_records(source)
     if not (
         sides and origin.was_trained_on(source) and origin.data and not origin.data.held_out and _whole_files(source)
     ):

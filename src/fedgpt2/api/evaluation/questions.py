@@ -51,6 +51,7 @@ def read_questions(
         chats, place = _held_out(model, origin, source)
         seen = Seen()
     else:
+        source = origin.with_records(source)
         chats, place = _whole(origin, source, template)
         seen = origin.seen_in(source)
     by_chat = [list(_questions(chat, is_trained=bool(seen) and seen.has(keys_of(chat)))) for chat in chats]

@@ -7,6 +7,5 @@ shards           files with their sizes and hashes, read in ranges
 held_out_files   which files and sheets are held out; `held_out_names` has the rules for their names
 opening          opens a listed file or sheet for its format
 refusal_advice   finds the settings with which a refused file can be read
-kept_rows        a migrated run's rows, in place of the files that they are from
 prompts          the file of `fedgpt2 sample --prompts`
 """

@@ -17,8 +17,8 @@
     padding              undoes what a table has done to nested values
     unsuitable_files     refuses PDF, archives and the like
 
-If a reader comes to give other documents for a file that a release has taken, add its former rule to
-`run.migration.readers`, or the stored runs on such files are refused.
+A reader may come to give other documents for a file, and keeps no former rule: a stored run has kept its records
+(`data.records`). Within a release, such a change raises `_VERSION` in `preparation.user_files`.
 """
 
 from fedgpt2.data.formats import (
@@ -26,7 +26,6 @@ from fedgpt2.data.formats import (
     delimited,
     json_lines,
     json_values,
-    kept_rows,
     parquet,
     plain_text,
     token_files,
@@ -55,8 +54,6 @@ def format_of(file: OpenFile) -> Format:
 
     Raises UsageError for an unknown name, UnreadableTextError if the file is not text.
     """
-    if kept_rows.FORMAT.recognises(file):  # they have the name and the settings of the file that they stand for
-        return kept_rows.FORMAT
     named = FORMATS.get(file.config.format, "--data.format") if file.config.format else None
     if workbook.FORMAT is not named and not workbook.FORMAT.recognises(file):  # a workbook is a zip archive
         refuse_other_file(file.name, file.head)

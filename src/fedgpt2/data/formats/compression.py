@@ -8,28 +8,34 @@ import sys
 import zlib
 from collections.abc import Callable
 from pathlib import PurePosixPath
+from types import ModuleType
 from typing import IO, Any
 
 ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error)  # of reading damaged data
 _SUFFIXES = (".gz", ".gzip", ".zst", ".zstd", ".xz", ".bz2")
 
 
+def zstd_module() -> ModuleType:
+    """Return the library, which is imported only here, since few programs need it."""
+    if sys.version_info >= (3, 14):
+        from compression import zstd
+    else:
+        from backports import zstd
+    return zstd
+
+
 class _Zstd:
     """Reads zstd, also with the windows of `--long=31` that Reddit's dumps have. Damaged data raises OSError."""
 
     def __init__(self, raw: IO[bytes]) -> None:
-        if sys.version_info >= (3, 14):  # imported here, since few texts need it
-            from compression import zstd
-        else:
-            from backports import zstd
-
+        zstd = zstd_module()
         window = zstd.DecompressionParameter.window_log_max
         self._content = zstd.open(raw, options={window: window.bounds()[1]})
         self._error = zstd.ZstdError
 
     def read(self, size: int) -> bytes:
         try:
-            return self._content.read(size)
+            return bytes(self._content.read(size))
         except self._error as error:
             raise OSError(str(error)) from error
 

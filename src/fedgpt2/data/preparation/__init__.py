@@ -1,6 +1,6 @@
 """Read a user's files once, hold a part out, and keep the resulting pages as one file in the cache.
 
-user_files               takes these steps, unless parquet files can be read by row groups
+user_files               takes these steps, unless parquet files can be read by row groups, and keeps the records
 spool                    1. writes all documents into one file
 rendering                   turns conversations into text on the way, and `relatives` notes those that share an exchange
 division                 2. divides the documents into pools and pages

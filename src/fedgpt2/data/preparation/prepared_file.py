@@ -5,14 +5,16 @@ for each page of the pools assign, score and report: its start, its size, and it
 the `Sides` of a text, as MessagePack
 the `Header`, as JSON
 the BLAKE3 of the header, and its size (`_END`)
+
+A migrated run may keep such a file in place of its records (`records.kept`), so a new field needs a default.
 """
 
 import hashlib
 import os
 import struct
 import weakref
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import IO
 
@@ -120,6 +122,7 @@ class PreparedSource:
     _file: _File
     attribution: str = ""
     unpacked: "PreparedSource | None" = None  # the text of packed conversations
+    keep: Callable[[Path], None] | None = field(default=None, compare=False)  # see `sources.keep_records`
 
     @classmethod
     def open(cls, file: IO[bytes], path: Path, store: Store) -> "PreparedSource | None":

@@ -3,10 +3,12 @@
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
+from typing import Protocol
 
-from fedgpt2.data.formats.open_file import Batch, Document, LongDocument, OpenFile, is_marked_held_out
+from fedgpt2.data.formats.open_file import Batch, Document, LongDocument, is_marked_held_out
 from fedgpt2.data.held_out_rows import Keys, keys_of
 from fedgpt2.data.preparation.relatives import Exchange, exchanges_of
+from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
 from fedgpt2.model.chat.messages import ROLES, Chat, Side, Use, system_of
 from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, Worker
@@ -37,10 +39,21 @@ class Rendered(str):
     side: Side = ""  # likewise
 
 
+class _File(Protocol):
+    """A file that is being read, such as a `Table`."""
+
+    @property
+    def name(self) -> str: ...
+    @property
+    def rules(self) -> Rules: ...
+    @property
+    def changes(self) -> Counter[str]: ...
+
+
 class Renderer:
     """Renders the conversations of one file, and tells it what the template leaves out."""
 
-    def __init__(self, file: OpenFile, variables: VariableCount | None = None, worker: Worker | None = None) -> None:
+    def __init__(self, file: _File, variables: VariableCount | None = None, worker: Worker | None = None) -> None:
         """`variables` and `worker` are shared by the files of a data set."""
         self.conversations = 0
         self.rejected = 0
@@ -63,7 +76,7 @@ class Renderer:
         for batch in batches:
             if isinstance(batch, LongDocument):
                 yield batch
-            elif not self._file.layouts:
+            elif not (waiting or any(isinstance(each, Chat) for each in batch)):
                 yield [each for each in batch if isinstance(each, str)]
             else:
                 template = self._template()

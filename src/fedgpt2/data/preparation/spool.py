@@ -1,4 +1,4 @@
-"""Read all files of a text once, and write their documents one after another into a file, with an index in another.
+"""Write the records of a data set as documents, one after another, into a file, with an index in another.
 
 Nothing is tokenised, and only a batch of documents is in memory at a time.
 """
@@ -16,15 +16,10 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from fedgpt2.config import DataSource
-from fedgpt2.config.data import OFF
-from fedgpt2.data.files.held_out_files import splits_in, splits_with_sheets
-from fedgpt2.data.files.held_out_names import Split, splits_by_words
-from fedgpt2.data.files.listing import Listing
-from fedgpt2.data.files.opening import how_read, opened_file, with_sheets
-from fedgpt2.data.formats import format_of
+from fedgpt2.config.data import NO_FILES, OFF
+from fedgpt2.data.files.held_out_names import Split
 from fedgpt2.data.formats.encodings import with_line_feeds
-from fedgpt2.data.formats.open_file import LONGEST, SEPARATOR, LongDocument, OpenFile, is_marked_held_out
+from fedgpt2.data.formats.open_file import LONGEST, SEPARATOR, LongDocument, is_marked_held_out
 from fedgpt2.data.formats.plain_text import separated
 from fedgpt2.data.formats.running_text import DOCUMENT_BYTES
 from fedgpt2.data.held_out_rows import Keys, SplitRule, text_key
@@ -32,7 +27,8 @@ from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.preparation.relatives import Relatives
 from fedgpt2.data.preparation.rendering import Rendered, Renderer
 from fedgpt2.data.reading_report import REJECTED
-from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_KIND, Rules
+from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_KIND
+from fedgpt2.data.records.tables import Heading, Records, Table
 from fedgpt2.model.chat.render import Worker
 from fedgpt2.model.chat.template import VariableCount
 
@@ -105,30 +101,27 @@ class Spool:
         """The system message that all conversations for training have; "" if they differ."""
         return next(iter(self.systems)) if len(self.systems) == 1 else ""
 
-    def fill(self, listing: Listing, config: DataSource, rules: Rules, progress: Progress) -> None:
-        """Read the files. Raises UnreadableTextError for one that is damaged or not text, CorpusError."""
-        listing, left_out = with_sheets(listing, config, rules)
-        self.left_out_files += left_out
-        done, total = 0, max(1, listing.size)
+    def fill(self, records: Records, held_out: str, rule: SplitRule, progress: Progress) -> None:
+        """Read the records. `held_out`: the setting. Raises UnreadableTextError for an unusable file, CorpusError."""
+        headings = records.contents.headings
+        self.left_out_files += records.contents.left_out
+        done, total = 0, max(1, sum(each.size for each in headings))
 
         def on_read(size: int) -> None:
             nonlocal done
             done += size
             progress(min(1.0, done / total))
 
-        splits = splits_in(listing, config)
-        by_words = splits_with_sheets(listing.files, splits_by_words)
-        self.split = NO_SPLIT if config.held_out == OFF else ""
-        self.rule = rules.split if set(splits) == {Split.TRAIN} and not self.split else SplitRule.TEXT
-        self.has_own_validation = bool(listing.validation)
-        self.further_rules = splits != by_words or bool(self.split)
+        splits = [Split.TRAIN if held_out in (NO_FILES, OFF) else each.split for each in headings]
+        self.split = NO_SPLIT if held_out == OFF else ""
+        self.rule = rule if set(splits) == {Split.TRAIN} and not self.split else SplitRule.TEXT
+        self.has_own_validation = records.contents.has_own_validation
+        self.further_rules = splits != [each.mentioned for each in headings] or bool(self.split)
         with closing(Worker()) as worker:
-            for listed, split, mentioned in zip(listing.files, splits, by_words, strict=True):
-                with opened_file(listing, listed, config, rules, on_read) as file:
-                    self._add_file(file, listed.size, split, worker)
-                if listed.sheet:  # it was not read through `on_read`
-                    on_read(listed.size)
-                self.titles += [file.name] * (split is not mentioned and not config.held_out)
+            for number, (heading, split) in enumerate(zip(headings, splits, strict=True)):
+                with records.open(number, on_read) as table:
+                    self._add_file(table, heading, split, worker, heeds_marks=split is Split.TRAIN and not held_out)
+                self.titles += [table.name] * (split is not heading.mentioned and not held_out)
         self._settle_marks()
         self.text.flush()
 
@@ -157,30 +150,33 @@ class Spool:
         """Read bytes of the text."""
         return os.pread(self.text.fileno(), size, offset)
 
-    def _add_file(self, file: OpenFile, size: int, split: Split, worker: Worker) -> None:
-        before, kind, whole = (self.size, self.documents), format_of(file), blake3.blake3()
+    def _add_file(self, file: Table, heading: Heading, split: Split, worker: Worker, *, heeds_marks: bool) -> None:
+        before, whole = (self.size, self.documents), blake3.blake3()
         renderer = Renderer(file, self.variables, worker)
-        heeds_marks, marked = split is Split.TRAIN and not file.config.held_out, 0
-        for batch in renderer.texts(kind.read(file)):
+        marked, has_long = 0, False
+        for batch in renderer.texts(file.batches):
+            has_long |= isinstance(batch, LongDocument) or max(map(len, batch), default=0) > LONGEST
             if isinstance(batch, LongDocument):
                 whole.update(self._add_long(batch.parts, split))
             elif file.rules.drops_marked:
                 kept = [text for text in batch if not is_marked_held_out(text)]
                 self.left_out[_MARKED] += len(batch) - len(kept)
-                whole.update(self._add(*self._clean(file, kept), split))
+                whole.update(self._add(*self._clean(kept), split))
             elif heeds_marks and any(map(is_marked_held_out, batch)):
                 splits = [_split_of(text) for text in batch for _ in parts_of(text)]
                 marked += len(splits) - splits.count(Split.TRAIN)
-                whole.update(self._add(*self._clean(file, batch), splits) + bytes(splits))
+                whole.update(self._add(*self._clean(batch), splits) + bytes(splits))
             else:
-                whole.update(self._add(*self._clean(file, batch), split))
-        self.further_rules |= file.further_rules
-        if file.has_reasoning:
+                whole.update(self._add(*self._clean(batch), split))
+        found = file.findings()
+        further_rules = found.further_rules or has_long
+        self.further_rules |= further_rules
+        if found.has_reasoning:
             self.split = self.split or SPLIT_BY_KIND
-        self.free_header |= file.has_free_header
+        self.free_header |= found.has_free_header
         added = self.documents - before[1]
         # a file of one short document counts as that document, like a record
-        counts = added > 1 or (file.further_rules and self.size - before[0] > DOCUMENT_BYTES)
+        counts = added > 1 or (further_rules and self.size - before[0] > DOCUMENT_BYTES)
         first = self._files.setdefault((split, whole.digest()), file.name) if counts else file.name
         if first != file.name:
             self._go_back(*before)
@@ -188,21 +184,19 @@ class Spool:
             self.left_out_files.append(f"{file.name} (a copy of {first})")
             return
         self.starts[file.name] = before[0]
-        self.readings.setdefault(how_read(file, kind), set()).add(file.path)
-        self.sheets += [f"{file.sheet.name} of {file.path}"] if file.sheet else []
+        self.readings.setdefault(found.how, set()).add(heading.path)
+        self.sheets += [f"{heading.sheet} of {heading.path}"] if heading.sheet else []
         self.held_out_files += [f"{file.name} ({self.size - before[0]:,} bytes)"] * (split is not Split.TRAIN)
         self.rendered |= bool(renderer.conversations)
         self.left_out.update({REJECTED: renderer.rejected, **renderer.left_out})
         if split is Split.TRAIN:
             self.systems |= renderer.systems if marked else renderer.systems | renderer.marked_systems
         if marked:
-            columns, documents = [*file.split_columns.holding_out], range(before[1], self.documents)
+            columns, documents = found.split_columns, range(before[1], self.documents)
             self._marked.append(_Marked(file.name, columns, documents, marked, renderer.marked_systems))
-        self.unread += file.unread
-        self.changes += file.changes
-        # scheme 1 reads UTF-8 with a byte order mark rightly, and lists it as it is
-        as_it_is = not file.compression and file.head.startswith("\ufeff".encode())
-        self.clean_forms.append(tuple(sorted(file.clean_forms, key=lambda form: not as_it_is or form.size != size)))
+        self.unread += Counter(found.unread)
+        self.changes += Counter(found.changes) + file.changes
+        self.clean_forms.append(found.clean_forms)
 
     def _settle_marks(self) -> None:
         """Treat the marked documents like a file for validation; but as with files, some must be left to train on."""
@@ -226,13 +220,11 @@ class Spool:
                 self.index.seek(place)
                 self.index.write(entries.tobytes())
 
-    def _clean(self, file: OpenFile, batch: Sequence[str]) -> tuple[list[bytes], dict[int, Keys]]:
+    def _clean(self, batch: Sequence[str]) -> tuple[list[bytes], dict[int, Keys]]:
         """Return documents as UTF-8, with LF line ends and divided at separators; b"" for one without text.
 
         The keys of the conversations among them come second, by their places.
         """
-        if max(map(len, batch), default=0) > LONGEST:
-            file.further_rules = True
         joined = "\0".join(batch)
         if "\r" in joined or "\n\ufeff" in joined or SEPARATOR in joined:
             self.cleaned = True
@@ -242,7 +234,7 @@ class Spool:
         except UnicodeEncodeError:  # half of a surrogate pair, as JSON has where a text was cut within an emoji
             encoded = [text.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode() for text in batch]
         keys = {}
-        if file.layouts:
+        if Rendered in map(type, batch):
             for place, (text, raw) in enumerate(zip(batch, encoded, strict=True)):
                 if isinstance(text, Rendered):
                     self.relatives.add(text_key(raw), text.exchanges)

@@ -19,25 +19,26 @@ damaged local file is refused.
 
 import json
 import logging
+import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
+from pathlib import Path, PurePath
 from typing import IO, TYPE_CHECKING
 
 import blake3
 import numpy as np
+from msgspec import structs
 
 from fedgpt2.config import DataSource
-from fedgpt2.config.data import OFF, READING
-from fedgpt2.data.disk_cache import Store
+from fedgpt2.config.data import NO_FILES, OFF, READING
+from fedgpt2.data.disk_cache import Draft, Store
 from fedgpt2.data.files.held_out_files import splits_in
 from fedgpt2.data.files.held_out_names import Split
-from fedgpt2.data.files.kept_rows import with_kept_rows
-from fedgpt2.data.files.listing import Listing, list_files
-from fedgpt2.data.files.opening import check_files, opened_file
-from fedgpt2.data.formats import format_of
+from fedgpt2.data.files.listing import Listing
+from fedgpt2.data.files.opening import check_files
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.columns import may_have_answers
 from fedgpt2.data.formats.open_file import SEPARATOR, LongDocument
@@ -56,9 +57,15 @@ from fedgpt2.data.preparation.division import (
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource, finish
 from fedgpt2.data.preparation.spool import Progress, Spool
 from fedgpt2.data.reading_rules import Rules
+from fedgpt2.data.records import kept as kept_file
+from fedgpt2.data.records.kept import Header, Kept, blocks_of, with_end
+from fedgpt2.data.records.matching import IN_MEMORY, find_files, header_of
+from fedgpt2.data.records.recording import Recording, intact_in, record
+from fedgpt2.data.records.tables import FileRecords, Records, tables_of
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.template import ChatTemplate
+from fedgpt2.system.storage.files import keep_file_to_owner
 from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
@@ -67,8 +74,9 @@ if TYPE_CHECKING:
 
 _LOGGER = logging.getLogger(__name__)
 
-_VERSION = 7  # of the readers and the prepared file; within a release, raise it if the same files would give another
-_PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
+_VERSION = 8  # of the readers and the prepared file; within a release, raise it if the same files would give another
+READER = f"{__version__} {_VERSION}"
+PREPARED, _RECORDS, _CHECKED, _PROGRESS = "prepared", "records", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
 _EXPANSION = 2  # text is at least so many times as large as its parquet files
@@ -84,6 +92,7 @@ class Files:
     progress: Progress
     rules: Rules  # without a template, so that all programs share the preparation of a text that needs none
     template: ChatTemplate | None = None
+    kept: Kept | None = None  # what a run has kept of them, which is then read in their place
 
     @classmethod
     def of(cls, config: DataSource, progress: Progress, template: ChatTemplate | None = None) -> "Files":
@@ -92,15 +101,29 @@ class Files:
         if config.source.startswith("parquet:"):
             config = replace(config, format=config.format or "parquet")
         rules = Rules(cuts=config.source.startswith("text:"))
-        listing = with_kept_rows(list_files(config, store), config, store)
-        return cls(config, store, listing, progress, rules, template)
+        listing, kept = find_files(config, store)
+        return cls(config, store, listing, progress, rules, template, kept)
 
     def by(self, rules: Rules) -> "Files":
         """Return the same files, to be read by other rules."""
         return replace(self, rules=rules)
 
+    def records(self) -> Records:
+        """Return their records: the kept ones, or else those that today's readers find."""
+        if self.kept and self._has_kept_records:
+            return self.kept.records(self.rules)
+        return FileRecords(self.listing, self.config, self.rules)
+
+    def header(self) -> Header:
+        """Return the header with which their records are kept. This hashes the files."""
+        template = self.rules.template.digest() if self.rules.template else ""
+        header = header_of(self.listing, self.config)
+        return structs.replace(header, key=self._files_key, reader=READER, template=template)
+
     def open(self) -> PageSource:
         """Open them for a new run. Raises ConversationsError if they have conversations, and there is no template."""
+        if self.kept and self.kept.header.kind == "pages":
+            return self._restored(self.kept)
         if self.listing.doubt:
             raise UnreadableTextError(f"{self.config.source}: {self.listing.doubt}")
         if self.template and (prepared := self._rendered._cached(self._rendered._key)):
@@ -151,20 +174,101 @@ class Files:
 
         shards, dropped = self.listing.shards(), self._held_out if only_training else ()
         shards = replace(shards, entries=[entry for entry in shards.entries if entry.path not in dropped])
-        return open_parquet(shards, column, self.store, self.listing.summary, remote=self.listing.remote)
+        groups = open_parquet(shards, column, self.store, self.listing.summary, remote=self.listing.remote)
+        groups.keep = partial(self.keep, as_files=True)
+        return groups
+
+    def keep(self, path: Path, *, as_files: bool = False) -> None:
+        """Store their records at `path`, or else the files themselves. Also raises as `kept.store` does."""
+        if self.kept:
+            self._tell_of_missing(self.kept, path)
+            self.kept.copy_to(path)
+        elif not self._is_keepable:
+            kept_file.discard(path)
+        elif as_files:
+            parts = (block for file in self.listing.files for block in blocks_of(file))
+            kept_file.store(path, with_end(parts, structs.replace(self.header(), kind="files")))
+        else:
+            with self._recorded() as recorded:
+                kept_file.store(path, blocks_of(recorded.file))
+
+    @contextmanager
+    def _recorded(self) -> Iterator[Kept]:
+        """Yield the records that were written when the files were prepared; if the cache has lost them, read again."""
+        with ExitStack() as stack:
+            cached = stack.enter_context(self.store.reading(_RECORDS, self._records_name))
+            recorded = intact_in(cached) if cached else None
+            if recorded is None:
+                draft = stack.enter_context(self._records_draft())
+                record(self.records(), draft.file, self.header())
+                recorded = intact_in(draft.file)
+            if recorded is None:
+                raise self._unkept()
+            yield recorded
+
+    @contextmanager
+    def _records_draft(self) -> Iterator[Draft]:
+        with self.store.writing(_RECORDS, self._records_name) as draft:
+            keep_file_to_owner(draft.file)  # it has the columns that are not read, too
+            yield draft
+
+    @property
+    def _records_name(self) -> str:
+        return f"{self._key}-{os.geteuid()}"  # users may share a cache
+
+    @property
+    def _is_keepable(self) -> bool:
+        return self.listing.size <= kept_file.MOST_BYTES
+
+    @property
+    def _has_kept_records(self) -> bool:
+        return self.kept is not None and self.kept.header.kind == "records"
+
+    def _tell_of_missing(self, kept: Kept, path: Path) -> None:
+        if kept.missing and PurePath(self.config.source).parent.name != IN_MEMORY:
+            more = f" and {len(kept.missing) - 1:,} more files" * (len(kept.missing) > 1)
+            _LOGGER.warning(
+                "cannot find %s%s, so the run goes on with all records that it keeps in %s",
+                *(kept.missing[0], more, path.parent),
+            )
+
+    def _restored(self, kept: Kept) -> PreparedSource:
+        """Open the prepared file that a run has kept."""
+        if prepared := self._cached(kept.header.key):
+            return prepared
+        with self.store.writing(PREPARED, kept.header.key) as draft:
+            draft.file.writelines(kept.pages())
+            draft.file.flush()
+            draft.keep()
+            if prepared := self._prepared(draft.file, kept.header.key):
+                return prepared
+        raise self._unkept()
+
+    def _unkept(self) -> CorpusError:
+        return CorpusError(f"{self.store.folder}: does not keep what is written; --data.cache names another folder")
 
     @cached_property
     def _rendered(self) -> "Files":
         return self.by(replace(self.rules, template=self.template))
 
     @cached_property
-    def _key(self) -> str:
-        config, rules = self.config, self.rules
-        facts = [__version__, _VERSION, [(file.path, file.size, file.version) for file in self.listing.files]]
-        facts += [getattr(config, name) for name in READING if name not in ("source", "revision")]
-        facts += [rules.cuts, rules.template and [rules.template.digest(), rules.split]]
-        facts += [rules.split] * (rules.split is SplitRule.DRAW)  # no other rule concerns plain text
+    def _files_key(self) -> str:
+        """Tells their records from all others, except for the template. Kept ones have that of their first reading."""
+        if self.kept:
+            return self.kept.header.key
+        facts = [READER, [(file.path, file.size, file.version) for file in self.listing.files], self.rules.cuts]
+        facts += [getattr(self.config, name) for name in READING if name not in ("source", "revision")]
         facts += sorted(self.listing.splits.items())
+        return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
+
+    @cached_property
+    def _key(self) -> str:
+        rules = self.rules
+        template = rules.template and rules.template.digest()
+        read_for = self.kept.header.template if self.kept else ""  # a column of reasoning is read to suit a template
+        held_out = self.config.held_out if self.config.held_out in (NO_FILES, OFF) else ""
+        facts = [READER, self._files_key, held_out, template and [template, read_for or template, rules.split]]
+        facts += [rules.split] * (rules.split is SplitRule.DRAW)  # no other rule concerns plain text
         return blake3.blake3(json.dumps(facts).encode()).hexdigest()[:32]
 
     @cached_property
@@ -176,7 +280,7 @@ class Files:
     @property
     def _are_parquet(self) -> bool:
         named = all(file.path.lower().endswith(SUFFIXES) for file in self.listing.files)
-        return self.config.format == "parquet" if self.config.format else named
+        return not self._has_kept_records and (self.config.format == "parquet" if self.config.format else named)
 
     @property
     def too_large(self) -> bool:
@@ -248,28 +352,27 @@ class Files:
             )
 
     def _cached(self, key: str) -> PreparedSource | None:
-        with self.store.reading(_PREPARED, key) as file:
+        with self.store.reading(PREPARED, key) as file:
             return None if file is None else self._prepared(file, key)
 
     def _prepared(self, file: IO[bytes], key: str) -> PreparedSource | None:
-        prepared = PreparedSource.open(file, self.store.folder / _PREPARED / key, self.store)
-        return prepared and prepared.beside(self.listing.beside)
+        prepared = PreparedSource.open(file, self.store.folder / PREPARED / key, self.store)
+        return prepared and replace(prepared.beside(self.listing.beside), keep=self.keep)
 
     def _prepare(self, key: str, groups: "ParquetSource | None" = None, *, streams: bool = False) -> PageSource:
         """Read the files into the cache; but return `groups` if the rows show that scheme 1 reads them rightly."""
-        if self.listing.remote and self.too_large:
+        if self.listing.remote and self.too_large and not self.kept:
             raise CorpusError(
                 f"{self.listing.name}: {self.listing.size / 1e9:,.1f} GB would have to be fetched into the cache; name "
                 f"fewer files, or the text column of parquet files with --data.column, or set {self.larger_cache}"
             )
-        check_files(self.listing, self.config, self.rules)
         shared = _SharedProgress(self.store, key, self.progress)
-        with self.store.lock(_PREPARED, key, advancing=shared.follow):
+        with self.store.lock(PREPARED, key, advancing=shared.follow):
             if prepared := self._cached(key):  # another process has prepared them meanwhile
                 return prepared
-            with self.store.writing(_PREPARED, key) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
+            with self.store.writing(PREPARED, key) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
                 spool = Spool(draft.file, index)
-                spool.fill(self.listing, self.config, self.rules, shared.report)
+                self._fill(spool, shared.report)
                 if groups and _is_right(groups, spool):
                     self.store.put(_CHECKED, key, b"")
                     return groups
@@ -278,7 +381,19 @@ class Files:
                 draft.keep()
                 if prepared := self._prepared(draft.file, key):
                     return prepared
-        raise CorpusError(f"{self.store.folder}: does not keep what is written; --data.cache names another folder")
+        raise self._unkept()
+
+    def _fill(self, spool: Spool, progress: Progress) -> None:
+        """Fill the spool, and meanwhile write the records into the cache, from where a run takes them."""
+        records = self.records()
+        if self.kept or not self._is_keepable:
+            spool.fill(records, self.config.held_out, self.rules.split, progress)
+            return
+        with self._records_draft() as draft:
+            recording = Recording(records, draft.file, self.header())
+            spool.fill(recording, self.config.held_out, self.rules.split, progress)
+            recording.finish()
+            draft.keep()
 
 
 @dataclass
@@ -332,12 +447,11 @@ def read_chats(files: Files, layouts: set[str] | None = None) -> Iterator[Chat]:
 
     Plain text is passed over. Raises CorpusError or UsageError.
     """
-    check_files(files.listing, files.config, files.rules)
-    for listed in files.listing.files:
-        with opened_file(files.listing, listed, files.config, files.rules, lambda _: None) as file:
-            for batch in format_of(file).read(file):
+    for opened in tables_of(files.records()):
+        with opened as table:
+            for batch in table.batches:
                 if isinstance(batch, LongDocument):
                     break  # only a file of plain text has one
                 yield from (document for document in batch if isinstance(document, Chat))
             if layouts is not None:
-                layouts.update(file.layouts)
+                layouts.update(table.findings().layouts)

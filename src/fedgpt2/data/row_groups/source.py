@@ -3,9 +3,10 @@
 import logging
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass, field, replace
 from functools import lru_cache
 from itertools import accumulate
+from pathlib import Path
 from statistics import median
 
 import blake3
@@ -59,6 +60,7 @@ class ParquetSource:
     attribution: str = ""
     page_documents: int = 0
     counts_all: bool = False  # whether every footer is read at first; see `whole`
+    keep: Callable[[Path], None] | None = field(default=None, compare=False)  # see `sources.keep_records`
 
     def __post_init__(self) -> None:
         self._parsed = lru_cache(_FOOTERS_KEPT)(self._read_footer)

@@ -20,13 +20,12 @@ import numpy as np
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import READING
-from fedgpt2.data.files.opening import opened_file
-from fedgpt2.data.formats import format_of
 from fedgpt2.data.formats.open_file import Document, LongDocument
 from fedgpt2.data.held_out_rows import Sides, keys_of, text_key, to_bytes
 from fedgpt2.data.preparation.spool import parts_of
 from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.reading_rules import Rules
+from fedgpt2.data.records.tables import tables_of
 from fedgpt2.errors import CorpusError, RunDirectoryError, SetupError, UsageError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.template import plain_template
@@ -93,6 +92,11 @@ def noted(run_id: str) -> list[Lesson]:
         raise RunDirectoryError(f"{folder} is damaged: {error}; delete it") from error
 
 
+def is_noted(run_id: str, lesson: Lesson) -> bool:
+    """Whether the notes on a run's model have the very rows of a `lesson`. Raises RunDirectoryError."""
+    return bool(lesson.keys) and any(each.keys == lesson.keys[:_MOST_NOTED] for each in noted(run_id))
+
+
 def _folder(run_id: str) -> Path:
     return state_folder() / "learnt" / blake3.blake3(ascii(run_id).encode()).hexdigest(16)  # the id may be anybody's
 
@@ -140,9 +144,9 @@ def _read_again(lesson: Lesson, keys: set[int], own: DataSource) -> list[Documen
 
 def _documents(files: Files) -> Iterator[Document]:
     rules = Rules(cuts=files.rules.cuts, template=plain_template())
-    for listed in files.listing.files:
-        with opened_file(files.listing, listed, files.config, rules, lambda _size: None) as file:
-            for batch in format_of(file).read(file):
+    for opened in tables_of(files.by(rules).records()):
+        with opened as table:
+            for batch in table.batches:
                 for document in ["".join(batch.parts)] if isinstance(batch, LongDocument) else batch:
                     yield from [document] if isinstance(document, Chat) else filter(str.strip, parts_of(document))
 

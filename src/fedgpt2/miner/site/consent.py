@@ -42,6 +42,11 @@ def _read(file: Path) -> _Stored:
         raise RunDirectoryError(f"{file} is damaged ({error}); delete it, and start again") from error
 
 
+def fingerprint_keys(folder: Path) -> list[bytes]:
+    """Return the keys with which the site in a miner's `folder` has declared its data. Raises RunDirectoryError."""
+    return [bytes.fromhex(_read(file).key) for file in folder.glob("consent*.json")]
+
+
 def site_wallet(wallet: Wallet, source: str) -> Wallet:
     """Return the wallet of a site that joins by a link with the data at `source`, unless the user has chosen a hotkey.
 

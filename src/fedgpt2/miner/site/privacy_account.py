@@ -51,6 +51,16 @@ def account_file() -> Path:
     return state_folder() / "privacy.sqlite"
 
 
+def members_in(run_id: str) -> list[set[tuple[bytes, bytes]]]:
+    """Return the keys and digests of the units with which each of this user's sites has begun a run. Writes nothing."""
+    if not account_file().exists():
+        return []
+    with closing(Database(account_file(), reading=True)) as database:
+        query = "SELECT run, unit, digest FROM members WHERE substr(run, 1, 9) = ?"
+        rows = database.rows(query, f"{run_id[:8]}-") if database.has_table("members") else []
+    return [{(unit, digest) for run, unit, digest in rows if run == name} for name in {row[0] for row in rows}]
+
+
 def discard_answers(miner_folder: Path, run_id: str) -> None:
     """Delete the stored answers of a run that has ended. The site then answers that run no more."""
     with disk_errors(miner_folder):

@@ -1,7 +1,7 @@
 """Bring the data of a migrated run to today's reading. All functions block.
 
 The migration of a run's files has no data at hand, so it only sets `RunInfo.reading_unconfirmed`. The next start opens
-the data by today's rules, or by its kept rows (`migration.rows`), and compares the result with the stored manifest:
+the data by today's rules, or by its former rows (`migration.rows`), and compares the result with the stored manifest:
 
 - If that has shuffled epochs over the same pages, the run goes on.
 - If only a mended loss mask differs, it goes on with that (`adopt_reading`), and holds out the same rows.
@@ -43,6 +43,7 @@ KeepBest = Callable[[Path], Path | None]
 
 _BUILT_IN = ("sample", "refinedweb")
 _LAST_NEW_RULE = (0, 7)  # the release since which files are split as today
+_LAST_OTHER_MASK = (0, 8)
 _BEST = "best.safetensors"
 
 
@@ -77,7 +78,7 @@ def replaced_manifest(config: ValidatorConfig, corpus: Corpus) -> Manifest | Non
         return None
     if stored.text_digest() == today.text_digest():
         return None if stored.shuffled else stored
-    if _has_other_masks(config, stored, corpus):
+    if release_of(info.versions) <= _LAST_OTHER_MASK and _has_other_masks(config, stored, corpus):
         return stored
     if (stored.seed, stored.tokenizer) != (today.seed, today.tokenizer):
         return None

@@ -6,28 +6,32 @@
                 Single messages began a conversation wherever their id changed, and kept the order of the file.
     up to 0.7   The float 2.0 kept its decimal, a date its time, and a float of 32 bits had the digits of 64.
 
-The functions block, and raise UnreadableTextError.
+No further reading is added here, since runs keep their records. The functions block, and raise UnreadableTextError.
 """
 
+import abc
 import codecs
 import csv
 import io
 import json
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import IO, TYPE_CHECKING, Any
 
 from fedgpt2.config import DataSource
+from fedgpt2.data.files.listing import ListedFile, Listing
 from fedgpt2.data.formats import FORMATS, delimited, format_of
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
-from fedgpt2.data.formats.kept_rows import kept_lines
 from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.messages import CONTENTS, as_turns
-from fedgpt2.data.formats.open_file import Document, LongDocument, OpenFile
+from fedgpt2.data.formats.open_file import Document, LongDocument, OpenFile, within_limits
 from fedgpt2.data.formats.record_values import Record, as_json, as_text, first_named, is_missing
 from fedgpt2.data.formats.typed_tables import table_documents
+from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.reading_rules import Rules
+from fedgpt2.data.records.tables import FileRecords, Findings, OnRead, Table, findings_of
 from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.messages import Chat, Message
 
@@ -39,6 +43,65 @@ Release = tuple[int, ...]
 RELEASES: tuple[Release, ...] = ((0, 8), (0, 7))  # the last of each reading
 _WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 _GROUPS = ("conversation_id", "dialog_id", "dialogue_id", "chat_id", "thread_id", "session_id", "conv_id")
+
+
+class MixedRecords(FileRecords, abc.ABC):
+    """The `Records` of files, of which some are read as before: each as one table, whatever sheets it has."""
+
+    def __init__(self, files: Files) -> None:
+        self._former = {listed.path for listed in files.listing.files if self.is_former(listed)}
+        super().__init__(files.listing, files.config, files.rules)
+
+    @abc.abstractmethod
+    def is_former(self, listed: ListedFile) -> bool:
+        """Whether a file is read as before."""
+
+    @abc.abstractmethod
+    def open_former(self, listed: ListedFile) -> AbstractContextManager[Table]:
+        """Open such a file."""
+
+    def open(self, number: int, on_read: OnRead = lambda _: None) -> AbstractContextManager[Table]:
+        """See `Records`."""
+        listed = self.listing.files[number]
+        return self.open_former(listed) if listed.path in self._former else super().open(number, on_read)
+
+    def _with_sheets(self, listing: Listing) -> tuple[Listing, list[str]]:
+        others = [listed for listed in listing.files if listed.path not in self._former]
+        sheets, left_out = super()._with_sheets(replace(listing, files=others))
+        places = {listed.path: place for place, listed in enumerate(listing.files)}
+        files = [*sheets.files, *(listed for listed in listing.files if listed.path in self._former)]
+        return replace(listing, files=sorted(files, key=lambda listed: places[listed.path])), left_out
+
+
+class FormerRecords(MixedRecords):
+    """The `Records` of files as `release` has read them."""
+
+    def __init__(self, files: Files, release: Release) -> None:
+        self._files = files
+        self._release = release
+        super().__init__(files)
+
+    def is_former(self, listed: ListedFile) -> bool:
+        """See `MixedRecords`."""
+        with self._opened(listed) as file:
+            return file.has_records
+
+    @contextmanager
+    def open_former(self, listed: ListedFile) -> Iterator[Table]:
+        """See `MixedRecords`."""
+        with self._opened(listed) as file:
+            read, batches = file.documents()
+
+            def findings() -> Findings:
+                return findings_of(read, "rows as an earlier version read them", listed)
+
+            yield Table(listed.path, self.rules, batches, findings)
+
+    @contextmanager
+    def _opened(self, listed: ListedFile) -> Iterator["FormerFile"]:
+        files = self._files
+        with files.listing.open(listed) as raw, within_limits(listed.path):
+            yield FormerFile(listed.path, raw, files.config, files.rules, self._release)
 
 
 class FormerFile(OpenFile):
@@ -78,10 +141,6 @@ class FormerFile(OpenFile):
         if kind in (FORMATS["parquet"], FORMATS["arrow"]):
             return self, _without_class_names(self, is_parquet=kind is FORMATS["parquet"])
         return self, (batch for batch in kind.read(self) if not isinstance(batch, LongDocument))
-
-    def lines_to_keep(self) -> Iterator[bytes]:
-        """Yield the lines of its kept rows. Only if it `has_records`."""
-        return kept_lines(*self.documents())
 
     @property
     def _is_workbook(self) -> bool:

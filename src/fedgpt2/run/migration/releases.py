@@ -16,7 +16,7 @@ from fedgpt2.run.run_info import RunInfo, read_info
 if TYPE_CHECKING:
     from fedgpt2.run.migration.settings import ConvertedInfo
 
-_LAST_OTHER_READING = (0, 8)  # see `readers`
+_LAST_WITHOUT_RECORDS = (0, 9)  # later runs keep theirs
 
 
 def run_info(directory: Path) -> RunInfo | None:
@@ -35,7 +35,12 @@ def release_of(versions: Mapping[str, object]) -> tuple[int, ...]:
 
 def is_earlier(info: RunInfo) -> bool:
     """Whether the run with this config.json was last started by a release that may have read its files otherwise."""
-    return not info.format or info.reading_unconfirmed or release_of(info.versions) <= _LAST_OTHER_READING
+    return not info.format or info.reading_unconfirmed or is_before_records(info.versions)
+
+
+def is_before_records(versions: Mapping[str, object]) -> bool:
+    """Whether the `versions` of a run or an export are those of a release that kept no records."""
+    return release_of(versions) <= _LAST_WITHOUT_RECORDS
 
 
 def _stored_info(directory: Path) -> RunInfo | None:

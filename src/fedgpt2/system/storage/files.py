@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
+from typing import IO
 
 from fedgpt2.errors import DiskFullError, RunDirectoryError
 
@@ -51,8 +52,17 @@ def keep_to_owner(folder: Path) -> None:
     status = folder.stat()
     if status.st_uid != os.geteuid() or status.st_mode & stat.S_ISVTX:  # a sticky one, as /tmp, is meant for all
         return
+    _restrict(folder, 0o700)
+
+
+def keep_file_to_owner(file: IO[bytes]) -> None:
+    """Close an open file to other users, unless its file system cannot. Raises OSError."""
+    _restrict(file.fileno(), 0o600)
+
+
+def _restrict(file: Path | int, mode: int) -> None:
     try:
-        folder.chmod(0o700)
+        os.chmod(file, mode)
     except OSError as error:
         if error.errno not in (errno.EPERM, errno.EROFS, errno.ENOTSUP):
             raise
@@ -101,9 +111,12 @@ def replace_durably(path: Path, parts: Iterable[bytes | memoryview], mode: int =
     """Replace the content of `path` atomically: temporary file, fsync, rename, fsync of the folder."""
     temporary = path.with_name(f".{path.name}.tmp")
     with disk_errors(path):
-        write_parts(temporary, parts, mode)
-        temporary.chmod(mode)
-        temporary.replace(path)
+        try:
+            write_parts(temporary, parts, mode)
+            temporary.chmod(mode)
+            temporary.replace(path)
+        finally:  # a large one would keep the disk full
+            temporary.unlink(missing_ok=True)
         fsync_folder(path.parent)
 
 

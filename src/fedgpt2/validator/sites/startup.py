@@ -9,12 +9,14 @@ from itertools import pairwise
 
 from msgspec import structs
 
-from fedgpt2.config import DataSource, ValidatorConfig
+from fedgpt2.config import DataSource, ValidatorConfig, path_of
 from fedgpt2.config.data import OFF
 from fedgpt2.data.dataset import DataSet, RemoteData
 from fedgpt2.data.reading_rules import reading_of
-from fedgpt2.data.sites.own_data import count_held_out, exposure, open_own, read_own, report_on
+from fedgpt2.data.sites.kept_held_out import keep_held_out
+from fedgpt2.data.sites.own_data import count_held_out, exposure, open_own, read_own, report_on, split_rule
 from fedgpt2.data.sites.terms import RunTerms
+from fedgpt2.data.sources import keep_records
 from fedgpt2.event_loop import Stop, cancel_all, off_loop, until_stopped
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.flat_state import FlatState
@@ -25,8 +27,9 @@ from fedgpt2.reporting.observe.view import Status
 from fedgpt2.reporting.observe.waiting import announced, report_progress
 from fedgpt2.run.directory import RunDirectory, begun_manifest
 from fedgpt2.run.ledger.site_groups import Group, read_groups, store_group
+from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.recipe import read_recipe
-from fedgpt2.run.recipe_file import OwnFiles, write_recipe
+from fedgpt2.run.recipe_file import KEPT_ROWS, OwnFiles, write_recipe
 from fedgpt2.setting_fields import part_of
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
@@ -89,7 +92,7 @@ class SitesStart(LeaderStart):
         data = await until_stopped(stop, off_loop(first_data, config))
         if leadership.machine:
             async with announced("reading the data set", observer.waiting) as progress:
-                reading = off_loop(read_own, part_of(config.data, DataSource), data.manifest.template, progress)
+                reading = off_loop(read_own, await off_loop(_own_data, config), data.manifest.template, progress)
                 await until_stopped(stop, reading)
                 if data.manifest.is_protected and not await off_loop(begun_manifest, config):
                     run = RunTerms(config.model.shape, data.manifest, terms, data.tokenizer)
@@ -229,7 +232,8 @@ class SitesStart(LeaderStart):
 
     def _note_own_data(self, run: LoadedRun, hotkeys: Collection[Hotkey]) -> list[str]:
         """Store how the host's own files are read, and return the report on them. Blocking. `hotkeys`: of its site."""
-        data = part_of(run.config.data, DataSource)
+        data = _own_data(run.config)
+        path = run.directory.path
         longest = max((site.longest for site in self.group.sites if site.hotkey in hotkeys), default=0)
         manifest = replace(run.data.manifest, longest=longest)
         reading = reading_of(read_own(data, manifest.template))
@@ -239,9 +243,26 @@ class SitesStart(LeaderStart):
             with closing(open_own(data, manifest, run.data.tokenizer)) as own:
                 lines = report_on(own)
                 holds_out = bool(count_held_out(own, 1))
-        files = OwnFiles(bool(reading.template), holds_out, reading.system, reading.variables)
-        write_recipe(run.directory.path, structs.replace(read_recipe(run.directory.path), own=files))
+            keep_records(read_own(data, manifest.template, split=split_rule(manifest)), path / KEPT_ROWS)
+        elif not run.done:
+            keep_held_out(data, path / KEPT_ROWS)
+        recipe = read_recipe(path)
+        knows_split = not run.done or bool(recipe.own and recipe.own.knows_split) or _has_same_data(run, hotkeys)
+        files = OwnFiles(bool(reading.template), holds_out, reading.system, reading.variables, knows_split)
+        write_recipe(path, structs.replace(recipe, own=files))
         return lines
+
+
+def _own_data(config: ValidatorConfig) -> DataSource:
+    """Return the settings by which the host's own site reads its data. Blocking."""
+    return data_as_read(part_of(config.data, DataSource), path_of("--run.dir", config.run.dir))
+
+
+def _has_same_data(run: LoadedRun, hotkeys: Collection[Hotkey]) -> bool:
+    """Whether these sites of a run without protection have always declared the same data. Blocking."""
+    groups = read_groups(run.directory.ledger, run.done + 1)
+    declared = {site.size.fingerprint for group in groups for site in group.sites if site.hotkey in hotkeys}
+    return len(declared) == 1 and not run.data.manifest.is_protected
 
 
 def _epoch_offset(groups: Sequence[Group], seq_len: int) -> float:
