@@ -28,6 +28,7 @@ nav:
       - Fine-tune: fine-tune.md
       - Your data: data.md
       - Conversations: conversations.md
+      - Kept records: kept-records.md
       - LoRA: lora.md
       - GPUs: gpus.md
       - Judge a model: judge.md

@@ -11,6 +11,7 @@ import fedgpt2
 from fedgpt2.api.language_model import open_any
 from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource, Wallet
+from fedgpt2.data.formats.open_file import OpenFile
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.system.free_ports import free_ports
@@ -235,3 +236,24 @@ def test_each_site_prompts_the_model_with_its_own_system_message_which_the_expor
     systems = [open_any(each).usage.extras.system for each in (run, run.path / "export", received, merged)]
     assert systems == ["Be a host.", "", "Be a guest.", "Be a guest."]
     assert "Be a guest." in (merged.path / "Modelfile").read_text()
+
+
+@pytest.mark.slow
+def test_a_host_keeps_its_own_records(tmp_path, monkeypatch):
+    def asked():
+        return [row.question for row in fedgpt2.evaluate(run, answers=True, baseline="none", tokens=1).rows]
+
+    common = {"wallet": {"path": tmp_path / "wallets"}, "validator": {"port": free_ports(1)[0]}, **QUIET}
+    common |= {"run": {"dir": tmp_path / "run"}}
+    file = write(tmp_path / "own.jsonl", 80)
+    run = fedgpt2.train(data={"source": file, "sites": 1}, model={"preset": MODEL}, rounds=1, **common)
+    before = asked()
+
+    file.unlink()
+    with monkeypatch.context() as patch:
+        patch.delattr(OpenFile, "_read")
+        fedgpt2.train(rounds=2, data={"cache": tmp_path / "cache"}, **common)
+        assert asked() == before != []
+
+    write(file, 200)
+    assert len(asked()) > len(before)
