@@ -123,6 +123,10 @@ class Store:
         except OSError as error:
             raise _unusable(path.parent, error) from error
 
+    def forgetful(self) -> CorpusError:
+        """Return the error for a file that was written, and cannot be read back."""
+        return CorpusError(f"{self.folder}: does not keep what is written; --data.cache names another folder")
+
     def remove(self, kind: str, name: str) -> None:
         """Remove a file, if it exists."""
         path = self.folder / kind / name

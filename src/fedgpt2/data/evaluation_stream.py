@@ -17,7 +17,7 @@ from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource, fin
 from fedgpt2.data.preparation.spool import Spool
 from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.token_cache import TokenCache, with_begin
-from fedgpt2.errors import CorpusError, UnreadableTextError
+from fedgpt2.errors import UnreadableTextError
 from fedgpt2.model.chat.template import ChatTemplate
 from fedgpt2.model.tokenizer.interface import Tokens
 
@@ -37,8 +37,8 @@ def read_whole(files: Files, template: ChatTemplate) -> PreparedSource:
         finish(spool, in_one_stream(spool), RENDERED if spool.rendered else DOCUMENTS, template)
         source = PreparedSource.open(draft.file, files.store.folder / _KIND / _NAME, files.store)
     if source is None:
-        raise CorpusError(f"{files.store.folder}: does not keep what is written; --data.cache names another folder")
-    return replace(source.beside(files.listing.beside), keep=files.keep)
+        raise files.store.forgetful()
+    return replace(source.beside(files.listing.beside), keep=files.keeper.keep)
 
 
 @dataclass(frozen=True)

@@ -24,6 +24,7 @@ from fedgpt2.data.sources import keep_records, notices, open_source
 from fedgpt2.errors import CorpusError, DiskFullError
 from fedgpt2.model.chat.messages import Chat, Message, Use
 from fedgpt2.system.storage import files as storage
+from tests.data.hub import LoopbackHub
 
 ROWS = [{"question": f"What about ticket {n}?", "answer": f"desk {n % 3}", "id": f"secret-{n}"} for n in range(80)]
 
@@ -101,6 +102,20 @@ def test_the_pages_are_the_same_without_files_cache_and_readers(tmp_path, config
     shutil.rmtree(tmp_path / "cache")
     if write is not row_groups:  # a run opens these by its manifest, without any reader
         monkeypatch.delattr(OpenFile, "_read")
+
+    assert pages_of(open_source(replace(config, kept_rows=str(tmp_path / "kept")))) == pages
+
+
+@pytest.mark.parametrize("write", [conversations, row_groups])
+def test_the_pages_are_the_same_without_the_hub(tmp_path, config, serve, write):
+    write(tmp_path / "data")
+    hub = serve(LoopbackHub("a/b", "c" * 40, {file.name: file.read_bytes() for file in (tmp_path / "data").iterdir()}))
+    config = replace(config, source="hf://datasets/a/b")
+    source = open_source(config)
+    pages = pages_of(source)
+    keep_records(source, tmp_path / "kept")
+    shutil.rmtree(tmp_path / "cache")
+    hub.files.clear()
 
     assert pages_of(open_source(replace(config, kept_rows=str(tmp_path / "kept")))) == pages
 

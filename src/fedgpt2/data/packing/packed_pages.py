@@ -33,7 +33,7 @@ from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.data.reading_report import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM, Account, Packing
 from fedgpt2.data.reading_rules import NO_SPLIT
 from fedgpt2.data.token_cache import identity
-from fedgpt2.errors import CorpusError, TooSmallError
+from fedgpt2.errors import TooSmallError
 from fedgpt2.model.tokenizer.interface import Tokenizer
 
 _VERSION = 4  # raise it whenever the same conversations would give another file
@@ -80,7 +80,7 @@ def pack(
                 draft.keep()
                 packed = PreparedSource.open(draft.file, path, store)
     if packed is None:
-        raise CorpusError(f"{store.folder}: does not keep what is written; --data.cache names another folder")
+        raise store.forgetful()
     # Other files may have given the same conversations, so the cached file says nothing of how they were read.
     account = source.header.account.after(packed.header.account)
     header = msgspec.structs.replace(packed.header, account=account, reading=source.reading)

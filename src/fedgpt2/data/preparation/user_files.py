@@ -19,13 +19,11 @@ damaged local file is refused.
 
 import json
 import logging
-import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
-from pathlib import Path, PurePath
 from typing import IO, TYPE_CHECKING
 
 import blake3
@@ -34,7 +32,7 @@ from msgspec import structs
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF, READING
-from fedgpt2.data.disk_cache import Draft, Store
+from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.files.held_out_files import splits_in
 from fedgpt2.data.files.held_out_names import Split
 from fedgpt2.data.files.listing import Listing
@@ -57,15 +55,13 @@ from fedgpt2.data.preparation.division import (
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource, finish
 from fedgpt2.data.preparation.spool import Progress, Spool
 from fedgpt2.data.reading_rules import Rules
-from fedgpt2.data.records import kept as kept_file
-from fedgpt2.data.records.kept import Header, Kept, blocks_of, with_end
-from fedgpt2.data.records.matching import IN_MEMORY, find_files, header_of
-from fedgpt2.data.records.recording import Recording, intact_in, record
+from fedgpt2.data.records.keeping import Keeper
+from fedgpt2.data.records.kept import Header, Kept
+from fedgpt2.data.records.matching import find_files, header_of
 from fedgpt2.data.records.tables import FileRecords, Records, tables_of
 from fedgpt2.errors import ConversationsError, CorpusError, UnreadableTextError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.template import ChatTemplate
-from fedgpt2.system.storage.files import keep_file_to_owner
 from fedgpt2.version import __version__
 
 if TYPE_CHECKING:
@@ -76,7 +72,7 @@ _LOGGER = logging.getLogger(__name__)
 
 _VERSION = 8  # of the readers and the prepared file; within a release, raise it if the same files would give another
 READER = f"{__version__} {_VERSION}"
-PREPARED, _RECORDS, _CHECKED, _PROGRESS = "prepared", "records", "checked", "progress"  # kinds of files in the cache
+PREPARED, _CHECKED, _PROGRESS = "prepared", "checked", "progress"  # kinds of files in the cache
 _MOST_CHECKED = 256 << 20  # bytes of parquet files whose rows are read only to see whether scheme 1 suits them
 _UNCLEAN = 0.01  # in larger files, this share of the documents may have other line ends or separators
 _EXPANSION = 2  # text is at least so many times as large as its parquet files
@@ -175,62 +171,17 @@ class Files:
         shards, dropped = self.listing.shards(), self._held_out if only_training else ()
         shards = replace(shards, entries=[entry for entry in shards.entries if entry.path not in dropped])
         groups = open_parquet(shards, column, self.store, self.listing.summary, remote=self.listing.remote)
-        groups.keep = partial(self.keep, as_files=True)
+        groups.keep = partial(self.keeper.keep, as_files=True)
         return groups
 
-    def keep(self, path: Path, *, as_files: bool = False) -> None:
-        """Store their records at `path`, or else the files themselves. Also raises as `kept.store` does."""
-        if self.kept:
-            self._tell_of_missing(self.kept, path)
-            self.kept.copy_to(path)
-        elif not self._is_keepable:
-            kept_file.discard(path)
-        elif as_files:
-            parts = (block for file in self.listing.files for block in blocks_of(file))
-            kept_file.store(path, with_end(parts, structs.replace(self.header(), kind="files")))
-        else:
-            with self._recorded() as recorded:
-                kept_file.store(path, blocks_of(recorded.file))
-
-    @contextmanager
-    def _recorded(self) -> Iterator[Kept]:
-        """Yield the records that were written when the files were prepared; if the cache has lost them, read again."""
-        with ExitStack() as stack:
-            cached = stack.enter_context(self.store.reading(_RECORDS, self._records_name))
-            recorded = intact_in(cached) if cached else None
-            if recorded is None:
-                draft = stack.enter_context(self._records_draft())
-                record(self.records(), draft.file, self.header())
-                recorded = intact_in(draft.file)
-            if recorded is None:
-                raise self._unkept()
-            yield recorded
-
-    @contextmanager
-    def _records_draft(self) -> Iterator[Draft]:
-        with self.store.writing(_RECORDS, self._records_name) as draft:
-            keep_file_to_owner(draft.file)  # it has the columns that are not read, too
-            yield draft
-
     @property
-    def _records_name(self) -> str:
-        return f"{self._key}-{os.geteuid()}"  # users may share a cache
-
-    @property
-    def _is_keepable(self) -> bool:
-        return self.listing.size <= kept_file.MOST_BYTES
+    def keeper(self) -> Keeper:
+        """What keeps their records, as these rules read them."""
+        return Keeper(self.listing, self.kept, self.store, self._key, self.records, self.header)
 
     @property
     def _has_kept_records(self) -> bool:
         return self.kept is not None and self.kept.header.kind == "records"
-
-    def _tell_of_missing(self, kept: Kept, path: Path) -> None:
-        if kept.missing and PurePath(self.config.source).parent.name != IN_MEMORY:
-            more = f" and {len(kept.missing) - 1:,} more files" * (len(kept.missing) > 1)
-            _LOGGER.warning(
-                "cannot find %s%s, so the run goes on with all records that it keeps in %s",
-                *(kept.missing[0], more, path.parent),
-            )
 
     def _restored(self, kept: Kept) -> PreparedSource:
         """Open the prepared file that a run has kept."""
@@ -242,10 +193,7 @@ class Files:
             draft.keep()
             if prepared := self._prepared(draft.file, kept.header.key):
                 return prepared
-        raise self._unkept()
-
-    def _unkept(self) -> CorpusError:
-        return CorpusError(f"{self.store.folder}: does not keep what is written; --data.cache names another folder")
+        raise self.store.forgetful()
 
     @cached_property
     def _rendered(self) -> "Files":
@@ -357,7 +305,7 @@ class Files:
 
     def _prepared(self, file: IO[bytes], key: str) -> PreparedSource | None:
         prepared = PreparedSource.open(file, self.store.folder / PREPARED / key, self.store)
-        return prepared and replace(prepared.beside(self.listing.beside), keep=self.keep)
+        return prepared and replace(prepared.beside(self.listing.beside), keep=self.keeper.keep)
 
     def _prepare(self, key: str, groups: "ParquetSource | None" = None, *, streams: bool = False) -> PageSource:
         """Read the files into the cache; but return `groups` if the rows show that scheme 1 reads them rightly."""
@@ -372,7 +320,8 @@ class Files:
                 return prepared
             with self.store.writing(PREPARED, key) as draft, tempfile.TemporaryFile(dir=draft.folder) as index:
                 spool = Spool(draft.file, index)
-                self._fill(spool, shared.report)
+                with self.keeper.recording() as records:
+                    spool.fill(records, self.config.held_out, self.rules.split, shared.report)
                 if groups and _is_right(groups, spool):
                     self.store.put(_CHECKED, key, b"")
                     return groups
@@ -381,19 +330,7 @@ class Files:
                 draft.keep()
                 if prepared := self._prepared(draft.file, key):
                     return prepared
-        raise self._unkept()
-
-    def _fill(self, spool: Spool, progress: Progress) -> None:
-        """Fill the spool, and meanwhile write the records into the cache, from where a run takes them."""
-        records = self.records()
-        if self.kept or not self._is_keepable:
-            spool.fill(records, self.config.held_out, self.rules.split, progress)
-            return
-        with self._records_draft() as draft:
-            recording = Recording(records, draft.file, self.header())
-            spool.fill(recording, self.config.held_out, self.rules.split, progress)
-            recording.finish()
-            draft.keep()
+        raise self.store.forgetful()
 
 
 @dataclass

@@ -4,6 +4,7 @@
     frames      the bytes of a batch of records
     recording   writes records into a file while they are read
     kept        that file, which is the other source of `Records`
+    keeping     takes them through the cache into a run
     matching    says whether kept records stand for the files that the settings name
 
 `preparation.user_files` joins these parts. What a run has kept must open in every later release, so a change of the
