@@ -13,7 +13,7 @@ from fedgpt2.config import DataSource
 from fedgpt2.data.formats.open_file import OpenFile
 from fedgpt2.data.manifest import read_manifest
 from fedgpt2.data.preparation.user_files import Files
-from fedgpt2.errors import CorpusError, RunDirectoryError
+from fedgpt2.errors import CorpusError, RunDirectoryError, UsageError
 from fedgpt2.run.migration.cached_pages import possible_names
 from tests.api.test_validation import trained
 from tests.released.archives import unpack
@@ -81,6 +81,29 @@ def test_it_goes_on_with_the_rows_in_its_cache(tmp_path):
     resumed, _ = trained(tmp_path, "marked", rounds=4, data__cache="cache")
 
     assert resumed.val_loss()[4] == pytest.approx(released_loss("marked"), rel=1e-2)
+
+
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_an_export_outside_its_run_calls_no_trained_row_held_out(tmp_path, goes_on):
+    run = unpack("marked", tmp_path)
+    if goes_on:
+        put_into_cache(run)
+        trained(tmp_path, "marked", rounds=3, data__cache="cache")
+    export = fedgpt2.export("marked", "model").path
+    shutil.rmtree(run)
+
+    for how in ({}, {"answers": True}):
+        with pytest.raises(UsageError, match="may have been trained on"):
+            fedgpt2.evaluate(export, "marked.jsonl", only_held_out=True, **how)
+
+
+def test_the_export_of_a_run_that_is_read_as_before_finds_its_held_out_rows(tmp_path):
+    run = unpack("plain", tmp_path)
+    trained(tmp_path, "plain", rounds=3)
+    export = fedgpt2.export("plain", "model").path
+    shutil.rmtree(run)
+
+    assert fedgpt2.evaluate(export, "plain.csv", only_held_out=True).tokens
 
 
 def test_the_cache_hides_no_edit(tmp_path):

@@ -63,6 +63,7 @@ from fedgpt2.model.scores.score import Score, add_scores, read_scores
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.digests import model_digest
 from fedgpt2.run.recipe import read_recipe
+from fedgpt2.run.respelt_rows import has_other_reading
 from fedgpt2.run.trained_rows import DRAW_FACT, published_draw
 from fedgpt2.system.storage.bases import copies
 from fedgpt2.system.storage.files import disk_errors, write_durably
@@ -180,6 +181,8 @@ def _facts(run: StoredRun, number: int, usage: Usage) -> dict[str, Any]:
         facts[DRAW_FACT] = 0.0
     elif (draw := published_draw(read_recipe(run.path), manifest)) is not None:
         facts[DRAW_FACT] = draw
+    if has_other_reading(run.path):
+        facts[UNKNOWN_SPLIT_FACT] = True
     if usage.learnt_template:
         facts[CHAT_FACT] = True
     return facts

@@ -19,9 +19,19 @@ from fedgpt2.data.preparation.user_files import READER, Files
 from fedgpt2.data.records.kept import RECORDS, Kept
 from fedgpt2.data.records.matching import is_read_alike
 from fedgpt2.data.records.tables import Records, tables_of
-from fedgpt2.errors import UnreadableTextError
+from fedgpt2.errors import CorpusError, UnreadableTextError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.run.migration.rows import data_as_read, earlier_manifest, earlier_source
+from fedgpt2.run.recipe_file import KEPT_ROWS
+
+
+def has_other_reading(run: Path) -> bool:
+    """Whether the run in a folder keeps records that today's readers may not give for its files."""
+    try:
+        kept = Kept.at(run / KEPT_ROWS / RECORDS)
+    except CorpusError:  # they are damaged, which is no reason to withhold its weights
+        return True
+    return kept is not None and kept.header.reader != READER
 
 
 def respelt_rows(data: DataSource, run: Path, sides: Sides) -> Seen:

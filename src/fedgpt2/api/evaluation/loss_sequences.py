@@ -172,8 +172,9 @@ def check_held_out(model: LanguageModel, origin: Origin, typed: DataSource, conf
     """
     is_runs_split = typed.held_out in ("", NO_FILES, OFF) and origin.was_trained_on(plain(config))
     if is_runs_split and not origin.has_todays_split(config, model.tokenizer):
+        of_run = "" if origin.has_run else "give its run directory as --model, or "
         raise UsageError(
-            f"{origin.name} may have been trained on what is now held out of {config.source}; "
+            f"{origin.name} may have been trained on what is now held out of {config.source}; {of_run}"
             "name a file of other data with --data.source, and leave out --only_held_out"
         )
 

@@ -30,7 +30,7 @@ from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_KIND, reading_of
 from fedgpt2.model.chat.template import RULES_MARK
 from fedgpt2.run.migration.recipe import deduced_recipe
-from fedgpt2.run.migration.releases import is_earlier, release_of
+from fedgpt2.run.migration.releases import is_before_records, is_earlier, release_of
 from fedgpt2.run.recipe_file import stored_recipe, write_recipe
 from fedgpt2.run.run_info import RunInfo, read_info, write_info
 from fedgpt2.run.settings import has_checkpoint
@@ -42,7 +42,6 @@ KeepBest = Callable[[Path], Path | None]
 """Exports the best weights of the run in a folder, and returns the export's folder; None if the run has none."""
 
 _BUILT_IN = ("sample", "refinedweb")
-_LAST_NEW_RULE = (0, 7)  # the release since which files are split as today
 _LAST_OTHER_MASK = (0, 8)
 _BEST = "best.safetensors"
 
@@ -156,9 +155,7 @@ def export_has_todays_split(facts: Mapping[str, Any]) -> bool:
     data = facts["settings"]["data"]
     if data.get("source") in _BUILT_IN or data.get("sites"):
         return True
-    release = release_of(facts.get("versions") or {})
-    had_masks = data.get("loss") == "assistant" or "trained_on_conversations" in facts
-    return release > _LAST_NEW_RULE or (release == _LAST_NEW_RULE and had_masks)
+    return not is_before_records(facts.get("versions") or {})  # nothing tells whether it has misread a row
 
 
 def _has_other_masks(config: ValidatorConfig, stored: Manifest, corpus: Corpus) -> bool:
