@@ -26,6 +26,13 @@ class Site(Struct, frozen=True, kw_only=True):
     joined: int  # the round after which it began to train on this data
     seq_len: int = 0  # see `SiteRequest`
     longest: int = 0  # likewise
+    reader: str = ""  # the host's version of the readers when the site declared this data
+    is_split_unknown: bool = False  # whether it may have trained on what it now holds out
+
+    @property
+    def held_out(self) -> int:
+        """The sequences on which it may measure a validation loss."""
+        return 0 if self.is_split_unknown else self.size.held_out
 
 
 class Cooling(Struct, frozen=True, kw_only=True):

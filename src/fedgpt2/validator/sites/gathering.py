@@ -15,6 +15,7 @@ from msgspec import UNSET, structs
 
 from fedgpt2.data.dataset import RemoteData
 from fedgpt2.data.packing.best_fit import SequenceLengths
+from fedgpt2.data.preparation.user_files import READER
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.interface import OrderResult
@@ -65,12 +66,18 @@ def regrouped(
     `lengths`: see `Asker`.
     """
     earlier = trained.group
-    known = {(site.hotkey, site.size): site for site in earlier.sites} if earlier else {}
-    sites = [
-        known.get((hotkey, size))
-        or Site(hotkey=hotkey, size=size, joined=trained.rounds, **lengths.get(hotkey, RUN_LENGTHS)._asdict())
-        for hotkey, size in sizes.items()
-    ]
+    known = {site.hotkey: site for site in earlier.sites} if earlier else {}
+
+    def site_with(hotkey: Hotkey, size: Size) -> Site:
+        former = known.get(hotkey)
+        if former and former.size == size:
+            return former
+        # Another reader may have changed its data, and then its rows need not keep their sides.
+        is_unknown = former is not None and (former.reader != READER or former.is_split_unknown)
+        own = lengths.get(hotkey, RUN_LENGTHS)._asdict()
+        return Site(hotkey=hotkey, size=size, joined=trained.rounds, reader=READER, is_split_unknown=is_unknown, **own)
+
+    sites = [site_with(hotkey, size) for hotkey, size in sizes.items()]
     sites.sort(key=lambda site: (site.size.sequences, site.size.targets, site.hotkey))
     if earlier is None:
         return Group(sites=tuple(sites))

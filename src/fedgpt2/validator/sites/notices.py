@@ -89,7 +89,7 @@ def group_lines(config: ValidatorConfig, group: Group, seq_len: int) -> list[str
             f"{some_of(plain)} will train on plain text, and the other sites on questions and answers; if that is "
             "a mistake, such a site names its columns with --data.column QUESTION,ANSWER"
         )
-    if not (group.schedule or any(site.size.held_out for site in group.sites)):
+    if not (group.schedule or any(site.held_out for site in group.sites)):
         has_end = config.rounds or config.tokens
         end = "" if has_end else ", and goes on until Ctrl-C; --epochs gives it an end"
         lines.append(f"no site holds rows out, so the run has no validation loss{end}")
@@ -102,6 +102,8 @@ def _size_line(site: Site, group: Group) -> str:
     if group.schedule:
         return f"{site.hotkey} declares about {many(size.sequences, size.unit)} ({share:.1%} of all)"
     held_out = f"holds {size.held_out:,} out" if size.held_out else "only trains"
+    if site.is_split_unknown:
+        held_out = "only trains, because it may have learnt its held-out rows under an earlier version"
     return f"{site.hotkey} declares {many(size.sequences, 'sequence')} ({share:.1%} of each step), and {held_out}"
 
 

@@ -43,7 +43,7 @@ def _answers(group: Group, corpus: DataSet) -> Answers | None:
 
 
 def _with_validation(config: ValidatorConfig, corpus: DataSet, group: Group) -> ValidatorConfig:
-    held_out = sum(site.size.held_out for site in group.sites)
+    held_out = sum(site.held_out for site in group.sites)
     wanted = max(config.run.eval_windows, affordable_sequences(config, corpus.training_tokens()))
     count = held_out if held_out <= WHOLE_SET else min(wanted, held_out)
     return replace(config, run=replace(config.run, eval_windows=count or wanted))

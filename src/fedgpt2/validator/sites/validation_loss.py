@@ -40,7 +40,7 @@ class Evaluated:
 
 def held_out_counts(group: Group, wanted: int) -> dict[Hotkey, int]:
     """Divide about `wanted` validation sequences among the sites that hold some out; each measures at least one."""
-    sizes = {site.hotkey: site.size.held_out for site in group.sites if site.size.held_out}
+    sizes = {site.hotkey: site.held_out for site in group.sites if site.held_out}
     share = min(1.0, wanted / max(1, sum(sizes.values())))
     return {hotkey: math.ceil(share * held_out) for hotkey, held_out in sizes.items()}
 
