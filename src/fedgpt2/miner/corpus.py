@@ -147,5 +147,5 @@ def _with_advice(error: CorpusError | Refused) -> Refused:
     """Return the failure of an order whose text the miner lacks; it names both ways to get the text."""
     if isinstance(error, CorpusError):
         return Refused(Reason.DATA_UNAVAILABLE, f"{str(error)[: _DIFFERENCE + 100]}; or {_SHARE}")
-    copy = "copy the validator's data set to the miner and name it with --data.source"
+    copy = "copy the validator's data set to the miner, and give it --data.source and the same --data settings"
     return Refused(error.reason, f"{error.detail[:_DIFFERENCE]}; {copy}, or {_SHARE}")

@@ -28,7 +28,10 @@ class PublicDetail(StrEnum):
     ENDING = "the miner cannot go on; its screen says why"
     CANNOT_KEEP = "the miner cannot keep the model; its screen says why"
     # data
-    OTHER_DATA = f"it has another data set; copy the validator's to it and name it with --data.source, or {_SHARE}"
+    OTHER_DATA = (
+        "it has another data set, or reads it otherwise; copy the validator's to it, name it with --data.source and "
+        f"give it the same --data.column, question, answer, format, encoding, sheet, roles and held_out, or {_SHARE}"
+    )
     UNUSABLE_DATA = f"it cannot use its data set, and its screen says why; mend its --data.source, or {_SHARE}"
     CHAT_TEMPLATE = f"only the validator applies the model's chat template; {_SHARE}"
     BEYOND_VOCABULARY = "a token lies beyond the model's vocabulary"
