@@ -2,10 +2,13 @@
 
 import json
 
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 
 from fedgpt2.config import DataSource
 from fedgpt2.data.files.prompts import read_prompts
+from fedgpt2.data.page_source import Pool
 from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import CorpusError, UnreadableTextError
@@ -123,6 +126,17 @@ REFUSED = {
     "columns A to D": (lambda n: {"question": ask(n), **lettered(), "answer": letter(n)}, quiz),
     "option_a": (lambda n: {"question": ask(n), **lettered("option_", "abcd"), "correct_answer": letter(n)}, quiz),
     "MedMCQA": (lambda n: {"question": ask(n), **lettered("op", "abcd"), "cop": n % 4}, quiz),
+    "MedMCQA with the names of its classes": (
+        lambda n: {"question": ask(n), **lettered("op", "abcd"), "cop": letter(n).lower()},
+        quiz,
+    ),
+    "MS MARCO": (
+        lambda n: (
+            {"answers": [tell(n)], "query": ask(n), "query_id": n}
+            | {"passages": {"is_selected": [0, 1], "passage_text": [passage(99), passage(n)], "url": ["a", "b"]}}
+        ),
+        lambda n: [exchange(f"{passage(99)}\n{passage(n)}\n\n{ask(n)}", tell(n))],
+    ),
     "WinoGrande": (lambda n: {"sentence": ask(n), **lettered("option", "1234"), "answer": n % 4 + 1}, quiz_from_one),
     "PKU-SafeRLHF": (
         lambda n: (
@@ -219,6 +233,13 @@ READ = {
         lambda n: {"prompt": ask(n), "chosen": messages(ask(n), tell(n)), "rejected": messages(ask(n), "No idea.")},
         lambda n: exchange(ask(n), tell(n)),
     ),
+    "UltraFeedback, binarized": (
+        lambda n: (
+            {"prompt": ask(n), "chosen": messages(ask(n), tell(n)), "rejected": messages(ask(n), "No idea.")}
+            | {"messages": messages(ask(n), tell(n)), "score_chosen": 8.0}
+        ),
+        lambda n: exchange(ask(n), tell(n)),
+    ),
     "Anthropic's system": (
         lambda n: {"system": [{"type": "text", "text": "Be kind."}], "messages": messages(ask(n), tell(n))},
         lambda n: ["system: Be kind.", *exchange(ask(n), tell(n))],
@@ -237,6 +258,113 @@ def test_each_advice_keeps_the_answers(tmp_path, name, form):
     path = written(tmp_path, [record(n) for n in range(ROWS)], form)
     expected = [list(each) for each in zip(*map(conversations, range(ROWS)), strict=True)]
     assert [said(path, **settings) for settings in advised(path)] == expected
+
+
+def program(n):
+    return f"def add(x):\n  return x + {n}"
+
+
+def inference(n):
+    return {"premise": passage(n), "hypothesis": tell(n), "label": ("entailment", "neutral", "contradiction")[n % 3]}
+
+
+def inferred(n):
+    return exchange(f"{passage(n)}\n\n{tell(n)}", inference(n)["label"])
+
+
+# name -> the record n, its conversation by the first advice, and the `--data.column` of the others
+OFFERED = {
+    "MBPP": (
+        lambda n: {"task_id": n, "text": ask(n), "code": program(n), "test_list": ["assert add(0)"]},
+        lambda n: exchange(ask(n), program(n)),
+        "text",
+    ),
+    "CoQA": (
+        lambda n: (
+            {"source": "wiki", "story": passage(n), "questions": [ask(n), "Is it new?"]}
+            | {"answers": {"input_text": [f"Orla{n}", "no"], "answer_start": [3, 9]}}
+        ),
+        lambda n: reading(n)[0],
+        None,
+    ),
+    "TriviaQA": (
+        lambda n: {"question": ask(n), "answer": {"aliases": ["she"], "type": "Entity", "value": f"Orla{n}"}},
+        lambda n: exchange(ask(n), f"Orla{n}"),
+        "question,answer",
+    ),
+    "SNLI": (inference, inferred, "premise"),
+    "MNLI with its parses": (
+        lambda n: inference(n) | {"premise_parse": f"(ROOT (S (NP (NN depot{n}))))", "genre": "travel"},
+        inferred,
+        "premise",
+    ),
+    "e-SNLI": (lambda n: inference(n) | {"explanation_1": "A kettle is no parcel at all."}, inferred, "premise"),
+    "Spider": (
+        lambda n: {"db_id": "depot", "query": f"SELECT thing_on_shelf({n}) AS thing", "question": ask(n)},
+        lambda n: exchange(ask(n), f"SELECT thing_on_shelf({n}) AS thing"),
+        "question",
+    ),
+    "HumanEval": (
+        lambda n: {"prompt": ask(n), "canonical_solution": f"return {n}", "test": f"assert shelf() == {n}, 'wrong'"},
+        lambda n: exchange(ask(n), f"return {n}"),
+        "prompt",
+    ),
+    "UltraFeedback": (
+        lambda n: {"instruction": ask(n), "completions": [{"model": "a", "response": tell(n)}, {"response": "No."}]},
+        lambda n: exchange(ask(n), tell(n)),
+        None,
+    ),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("name", OFFERED)
+def test_the_first_advice_has_the_likeliest_answer(tmp_path, name, form):
+    record, conversation, column = OFFERED[name]
+    path = written(tmp_path, [record(n) for n in range(ROWS)], form)
+    first, *others = advised(path)
+    assert said(path, **first) == [conversation(n) for n in range(ROWS)]
+    assert column is None or others == [{"column": column}]
+
+
+def test_a_large_parquet_file_of_programs_is_no_plain_text(tmp_path):
+    path = tmp_path / "tasks.parquet"
+    pq.write_table(pa.Table.from_pylist([OFFERED["MBPP"][0](n) for n in range(3000)]), path, row_group_size=100)
+    with pytest.raises(UnreadableTextError, match=r"--data.answer '\{code\}'"):
+        opened(path, tmp_path)
+
+
+@pytest.mark.parametrize("form", ["jsonl", "parquet", "json.csv"])
+@pytest.mark.parametrize("code", ["en", "E11.9 (type 2)", "26 U.S.C. 501(c)(3)", "aGk=", 200])
+def test_a_text_with_its_details_stays_plain_text(tmp_path, form, code):
+    details = {"title": "All about the old depots", "code": code, "questions": 3, "answers": 2, "meta": {"year": 1990}}
+    path = written(tmp_path, [{"id": n, "text": passage(n)} | details for n in range(60)], form)
+    assert {*texts(opened(path, tmp_path).source, *Pool)} == {passage(n) for n in range(60)}
+
+
+@pytest.mark.parametrize("form", ["jsonl", "parquet"])
+@pytest.mark.parametrize("answer", [{"intent": "book", "city": "Varo"}, {"value": 3, "unit": "kg"}])
+def test_an_object_that_wraps_no_answer_is_learnt_as_json(tmp_path, form, answer):
+    path = written(tmp_path, [{"question": ask(n), "answer": answer} for n in range(60)], form)
+    assert said(path) == [exchange(ask(n), json.dumps(answer)) for n in range(60)]
+    assert "--data.answer can take a part" in opened(path, tmp_path).source.header.account.lines()["changed"]
+
+
+def test_a_column_of_conversations_is_called_a_column(tmp_path):
+    path = written(tmp_path, [READ["LIMA"][0](n) for n in range(60)])
+    assert "of the column conversations" in opened(path, tmp_path).source.header.account.lines()["format"]
+
+
+def test_a_refusal_that_finds_no_answer_names_the_two_flags_and_the_columns(tmp_path):
+    rows = [{"north": ask(n), "east": tell(n), "south": passage(n), "stars": n} for n in range(ROWS)]
+    assert "--data.question and --data.answer can use any of north, east, south, stars" in refusal(
+        written(tmp_path, rows)
+    )
+
+
+def test_a_prompt_that_the_chosen_conversation_lacks_is_refused(tmp_path):
+    rows = [READ["UltraFeedback, binarized"][0](n) | {"prompt": passage(n)} for n in range(ROWS)]
+    assert "has prompt beside chosen" in refusal(written(tmp_path, rows))
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -386,7 +514,7 @@ def test_messages_that_are_sorted_by_role_are_refused_if_their_order_is_lost(tmp
 def test_many_messages_of_one_role_are_plain_text_by_the_advice(tmp_path):
     path = written(tmp_path, by_role(250, ["user"]))
     (settings,) = advised(path)
-    assert {*texts(opened(path, tmp_path, **settings).source)} <= {ask(n) for n in range(250)}
+    assert {*texts(opened(path, tmp_path, **settings).source, *Pool)} == {ask(n) for n in range(250)}
 
 
 def test_messages_that_form_one_conversation_are_refused_with_the_column_that_divides_them(tmp_path):

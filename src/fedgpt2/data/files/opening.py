@@ -28,7 +28,10 @@ def how_read(file: OpenFile, kind: Format) -> str:
     parts = [f"{kind.title}{encoding}{file.compression and ' under '}{file.compression}"]
     parts += [f"column {' or '.join(file.columns)}"] * bool(file.columns)
     rendered = "" if file.rules.rows_apart else f" in {template} chat template"  # a site's terms name it
-    parts += [f"conversations of {' or '.join(file.layouts)}{rendered}"] * bool(file.layouts)
+    layouts = (
+        f"the column {name}" if name.lower() in ("conversation", "conversations") else name for name in file.layouts
+    )
+    parts += [f"conversations of {' or '.join(layouts)}{rendered}"] * bool(file.layouts)
     return ", ".join(parts)
 
 

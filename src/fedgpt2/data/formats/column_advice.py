@@ -5,7 +5,7 @@ translations. Nothing here decides what is learnt: the user does, by giving the 
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from string import ascii_uppercase
 from typing import NamedTuple
 
@@ -28,7 +28,7 @@ _ONE_CHOICE = re.compile(r"((?:option|opt|op|choice|ending|answer|ans|sol)[ _-]?
 _ONE_ANSWER = re.compile(rf"((?:{'|'.join(ANSWERS)})[ _-]?)([a-z]|\d)", re.IGNORECASE)
 _PREFERRING = {"better", "safer", "best", "preferred", "preference", "chosen", "winner"}
 _OWN_LABEL = re.compile(r"\(?[A-Z][.):]")
-_PARAGRAPH = r"\n\n"
+PARAGRAPH = r"\n\n"
 AS_ANSWERS = "read them as question and answer with {}"
 AS_PLAIN = "learn only the text with {}"
 
@@ -45,24 +45,24 @@ def proposals(columns: Columns, *, only_prompts: bool = False) -> list[Remedy]:
     `only_prompts`: choices count even without a column of answers.
     """
     if languages := _languages(columns):
-        one, other = (_braced(f"{first_named(columns, ['translation'])}.{each}") for each in languages[:2])
-        return [_remedy(one, other, "learn to translate with {}"), _remedy(other, one, "the other way with {}")]
+        one, other = (braced(f"{first_named(columns, ['translation'])}.{each}") for each in languages[:2])
+        return [worded(one, other, "learn to translate with {}"), worded(other, one, "the other way with {}")]
     has_text = bool(first_named(columns, USUAL_NAMES))
     paths = columns if has_text else _with_keys(columns)
     choices = _choices(paths)
     key = _named(paths, _KEYS) or first_spelt(paths, _KEYS)  # the test file of a benchmark may have no answers
-    if choices and (key or only_prompts) and (question := _question(paths, (*QUESTIONS, *_STEMS), beside=[key])):
+    if choices and (key or only_prompts) and (question := question_among(paths, (*QUESTIONS, *_STEMS), beside=[key])):
         listing, answer = _listing(choices, key, paths.get(key, ()))
-        return [_remedy(rf"{question}\n{listing}", answer, "add the choices to the question with {}")]
+        return [worded(rf"{question}\n{listing}", answer, "add the choices to the question with {}")]
     answer = _named(paths, (*ANSWERS, "answers", "correct_answer", "best_answer"))
-    question = _question(paths, QUESTIONS, beside=[answer])
+    question = question_among(paths, QUESTIONS, beside=[answer])
     if question and (preferred := _preferred(columns)):
         return [
-            _remedy(question, path, f"learn the answer that {_braceless(name)} names with {{}}")
+            worded(question, path, f"learn the answer that {_braceless(name)} names with {{}}")
             for name, path in preferred
         ]
     if question and answer:
-        return [_remedy(question, _braced(_first_text(answer, paths[answer])), AS_ANSWERS)]
+        return [worded(question, braced(first_text(answer, paths[answer])), AS_ANSWERS)]
     return []
 
 
@@ -106,11 +106,13 @@ def _are_new(texts: Sequence[Sequence[str]], prompts: Sequence[str]) -> bool:
     return 2 * sum(lacking) > len(lacking)
 
 
-def _remedy(question: str, answer: str, wording: str) -> Remedy:
+def worded(question: str, answer: str, wording: str) -> Remedy:
+    """Return the advice to give the two flags."""
     return Remedy("question", question, wording, (("answer", answer),))
 
 
-def _braced(path: str, style: str = "") -> str:
+def braced(path: str, style: str = "") -> str:
+    """Return the placeholder of a path."""
     return f"{{{path}{style and ':'}{style}}}"
 
 
@@ -145,7 +147,7 @@ def _languages(columns: Columns) -> list[str]:
     return keys if len(keys) > 1 and not first_named(columns, USUAL_NAMES) else []
 
 
-def _question(paths: Columns, usual: Sequence[str], beside: Sequence[str]) -> str:
+def question_among(paths: Columns, usual: Sequence[str], beside: Sequence[str]) -> str:
     """Return the passages and then the question; "" if there is no question."""
     others = {path: values for path, values in paths.items() if path not in beside}
     texts = {path: values for path, values in others.items() if all(isinstance(each, str) for each in given(values))}
@@ -159,19 +161,36 @@ def _question(paths: Columns, usual: Sequence[str], beside: Sequence[str]) -> st
         key = path.rpartition(".")[2]
         if not first_spelt([key], (*_PASSAGES, *usual, *USUAL_NAMES)) or not _adds(values, prompts, prompts):
             continue
-        is_list = all(isinstance(parsed(value), list) for value in given(values))
+        passage = _passage(path, values)
         follows = first_spelt([key], QUESTIONS) or (key.lower() in CONTEXTS and question.lower() == "instruction")
-        (after if follows else before).append(_braced(path, "lines" * is_list))
-    return _PARAGRAPH.join([*before, _braced(question), *after])
+        (after if follows else before).append(passage)
+    return PARAGRAPH.join([*before, braced(question), *after])
 
 
-def _first_text(answer: str, values: Sequence[object]) -> str:
+def _passage(path: str, values: Sequence[object]) -> str:
+    """Return the placeholder of a passage, or of several without their details, which may mark the right one."""
+    nested = [*map(parsed, given(values))]
+    if all(isinstance(each, list) for each in nested):
+        return braced(path, "lines")
+    if isinstance(first := nested[0], dict) and isinstance(first.get(key := _text_key(first)), list):
+        return braced(f"{path}.{key}", "lines")
+    return braced(path)
+
+
+def _text_key(keys: Iterable[object]) -> str:
+    """Return the key under which an object has its text; "" if there is none."""
+    names = [*map(str, keys)]
+    texts = [name for name in names if name.lower().endswith("_text")]
+    return first_named(names, ("text", "value", "answer")) or (texts[0] if len(texts) == 1 else "")
+
+
+def first_text(answer: str, values: Sequence[object]) -> str:
     """Return the path of the first text in a column of answers, such as SQuAD's."""
     value = next((each for each in map(parsed, given(values)) if each not in ([], {})), None)
-    if isinstance(value, dict) and (key := first_named(map(str, value), ("text", "value", "answer"))):
-        return _first_text(f"{answer}.{key}", [value[key]]) if value[key] != [] else f"{answer}.{key}[0]"
+    if isinstance(value, dict) and (key := _text_key(value)):
+        return first_text(f"{answer}.{key}", [value[key]]) if value[key] != [] else f"{answer}.{key}[0]"
     if isinstance(value, list) and first_spelt([answer.partition(".")[0]], ["answers"]):
-        return _first_text(f"{answer}[0]", value[:1])
+        return first_text(f"{answer}[0]", value[:1])
     return answer
 
 
@@ -217,25 +236,27 @@ def _listing(choices: _Choices, key: str, values: Sequence[object]) -> tuple[str
     from_one = are_places and not from_zero and any(number == count for number, count in numbers)
     # Where the first records do not show from which number the answers count, a label might be a wrong one.
     is_open = (are_places or (not pairs and any(map(str.isdecimal, choices.labels)))) and not (from_zero or from_one)
-    answer = _braced(key, "letter" * from_zero)
+    are_small = bool(pairs) and all(re.fullmatch("[a-z]", each) for each, _ in pairs)
+    has_capitals = not are_texts and not any(map(str.islower, own_labels))
+    answer = braced(key, "letter" * (from_zero or (are_small and has_capitals)))
     if choices.labels:
         labels = ascii_uppercase if from_zero else range(1, 11) if from_one else choices.labels
         lines = (
-            f"{'-' if is_open else f'{label}.'} {_braced(name)}"
+            f"{'-' if is_open else f'{label}.'} {braced(name)}"
             for label, name in zip(labels, choices.columns, strict=False)
         )
         return r"\n".join(lines), answer
     if all(len(row) < 2 for row in choices.rows):
-        return _braced(choices.columns[0]), _braced(key)
+        return braced(choices.columns[0]), braced(key)
     has_labels = all(_OWN_LABEL.match(text) for row in choices.rows for _, text in row)
     style = "numbers" if from_one else "lines" if has_labels or are_texts or is_open else "letters"
-    return _braced(choices.columns[0], style), answer
+    return braced(choices.columns[0], style), answer
 
 
 def _preferred(columns: Columns) -> list[tuple[str, str]]:
     """Return each column that names the better one of several answers, with the placeholder for that answer."""
     return [
-        (name, _braced(f"{start}[{name}]"))
+        (name, braced(f"{start}[{name}]"))
         for start, answers in _alike(columns, _ONE_ANSWER).items()
         for name, values in columns.items()
         if words_in(name) & _PREFERRING

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 
-from fedgpt2.data.formats import column_advice, layout_choice, layouts
+from fedgpt2.data.formats import column_advice, layout_choice, layouts, likely_answers
 from fedgpt2.data.formats.column_advice import AS_ANSWERS, AS_PLAIN
 from fedgpt2.data.formats.column_names import (
     ANSWERS,
@@ -84,7 +84,11 @@ def check_marks(file: OpenFile, layout: layouts.Layout) -> layouts.Layout:
 
 def may_have_answers(names: Iterable[str]) -> bool:
     """Whether the names of a table's columns leave it open that its text is more than plain text."""
-    return bool(first_named(names, (*RESULTS, *CHOSEN, *LISTS, "answers", "answerkey", "choices")))
+    names = [*names]
+    # Without tests, a `code` is more often that of a country or a product.
+    has_tests = any(words_in(name) & {"test", "tests"} for name in names)
+    programs = likely_answers.PROGRAMS if has_tests else ()
+    return bool(first_named(names, (*RESULTS, *CHOSEN, *LISTS, *programs, "answers", "answerkey", "choices")))
 
 
 def _detected(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turns | None:
@@ -105,6 +109,9 @@ def _detected(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turn
         remedies += [
             Remedy("column", name, "if it has questions and answers in turn, read it with {}") for name in lists
         ]
+    if not remedies and not file.rules.only_prompts and len(plain := texts or _prose(columns)) < 2:
+        texts = plain
+        remedies = likely_answers.beside_text(columns, "".join(plain))
     if remedies:
         remedies += [Remedy("column", name, AS_PLAIN) for name in texts]
         raise UnreadableTextError(f"{file.name}: has no usual layout, but {listed(columns)}", remedies=remedies)
@@ -132,6 +139,12 @@ def _wordings(file: OpenFile, columns: Columns, *, has_only_text: bool) -> tuple
     return question, answer
 
 
+def _prose(columns: Columns) -> list[str]:
+    """Return the columns of prose, without the lists and objects that a table spells as text."""
+    texts = {name: strings_in(values) for name, values in columns.items() if not _are_nested(values)}
+    return [name for name, values in texts.items() if values and is_prose(values)]
+
+
 def _are_nested(values: Sequence[object]) -> bool:
     return all(isinstance(parsed(value), list | dict) for value in given(values))
 
@@ -156,10 +169,11 @@ def check_one_reading(file: OpenFile, columns: Columns) -> None:
         )
 
 
-def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> str:
+def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False, sample: Columns | None = None) -> str:
     """Choose `--data.column`, else the column with a usual name, else the only one with prose; tell it to `file`.
 
     Raises UnreadableTextError, with the names to choose from, unless exactly one fits. `binary`: the file is no text.
+    `sample`: the columns by their own names, if those in `columns` have their types added.
     """
     wanted = file.config.column
     if not wanted and not binary:
@@ -185,12 +199,20 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False) -> 
         )
     likely = [name for name in longest if name.lower() == wanted.lower()] + longest[:_MOST_TRIED]
     remedies = [Remedy("column", name, "choose one with {}") for name in likely]
+    pair = _question_and_answer(fitting)
+    is_open = not (wanted or file.rules.only_prompts or (pair and words_in(pair[-1]) & (_ANSWERING | _GOOD)))
+    usable = {name: values for name, values in (sample or columns).items() if not _is_bad(name)}
+    hint = ""
+    if is_open and (likeliest := likely_answers.last_resort(usable)):
+        remedies.insert(0, likeliest)
+    elif pair:
+        remedies.append(Remedy("column", ",".join(pair), AS_ANSWERS))
+    elif is_open and longest and len(usable) > 1:
+        hint = f" (--data.question and --data.answer can use any of {listed(usable) if fitting else 'them'})"
     if fitting:
-        if pair := _question_and_answer(fitting):
-            remedies.append(Remedy("column", ",".join(pair), AS_ANSWERS))
-        raise UnreadableTextError(f"{file.name}: text in {', '.join(fitting)[:300]}", remedies=remedies)
+        raise UnreadableTextError(f"{file.name}: text in {', '.join(fitting)[:300]}{hint}", remedies=remedies)
     raise UnreadableTextError(
-        f"{file.name}: no text column{wanted and ' '}{wanted}, it has {', '.join(columns)[:300] or 'none'}",
+        f"{file.name}: no text column{wanted and ' '}{wanted}, it has {', '.join(columns)[:300] or 'none'}{hint}",
         remedies=remedies if binary else [*remedies, AS_TEXT],
     )
 

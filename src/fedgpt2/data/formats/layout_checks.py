@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Sequence
 
-from fedgpt2.data.formats import column_advice, layout_choice, layouts
+from fedgpt2.data.formats import column_advice, layout_choice, layouts, likely_answers
 from fedgpt2.data.formats.column_advice import AS_ANSWERS, AS_PLAIN
 from fedgpt2.data.formats.column_names import (
     USUAL_NAMES,
@@ -13,6 +13,7 @@ from fedgpt2.data.formats.column_paths import listed
 from fedgpt2.data.formats.open_file import OpenFile
 from fedgpt2.data.formats.record_values import (
     Columns,
+    Record,
     as_text,
     parsed,
     rows_of,
@@ -20,6 +21,7 @@ from fedgpt2.data.formats.record_values import (
 )
 from fedgpt2.errors import Remedy, UnreadableTextError
 
+_AS_JSON = "learn the whole object as JSON with {}"
 _MOST_FRAMES = 4  # wordings around the values that a column repeats
 
 
@@ -29,6 +31,11 @@ def check_layout(file: OpenFile, layout: layouts.Layout, columns: Columns) -> No
     texts = [name for name in columns if name.lower() in USUAL_NAMES and strings_in(columns[name])]
     if layout.answer and not layout.answers_by_calls:
         _check_question(file, layout, columns, named)
+        if not file.rules.only_prompts and likely_answers.wraps_answers(columns[layout.answer]):
+            raise UnreadableTextError(
+                f"{file.name}: {layout.answer} is an object that wraps the answer",
+                remedies=[*column_advice.proposals(columns), Remedy("column", ",".join(named), _AS_JSON)],
+            )
     if texts and layout.answer and not _repeats(texts[0], layout, columns):
         beside = [*named[:-1], texts[0], named[-1]]
         remedies = [Remedy("column", ",".join(named), AS_ANSWERS)]
@@ -47,7 +54,7 @@ def check_layout(file: OpenFile, layout: layouts.Layout, columns: Columns) -> No
 
 def _check_question(file: OpenFile, layout: layouts.Layout, columns: Columns, named: Sequence[str]) -> None:
     """Raise UnreadableTextError if choices or a passage stand beside the question. `named`: see `check_layout`."""
-    prompts = ["\n".join(_texts_in(row[name]) for name, _ in layout.roles) for row in rows_of(columns)]
+    prompts = [_prompt(layout, row) for row in rows_of(columns)]
     question = next((name for name, role in layout.roles if role == "user"), "")
     # Beside a preference, such columns have the answers that were compared.
     compared = [name for name in columns if layout.rejected and "answer" in words_in(name)]
@@ -59,6 +66,12 @@ def _check_question(file: OpenFile, layout: layouts.Layout, columns: Columns, na
         if column_advice.answers_are_texts(columns, layout.answer):
             remedies.append(Remedy("column", ",".join(named), "leave that out with {}"))
         raise UnreadableTextError(f"{file.name}: has {listed(unread)} beside {' + '.join(named)}", remedies=remedies)
+
+
+def _prompt(layout: layouts.Layout, row: Record) -> str:
+    """Return all texts before the answer, whose column may have the whole conversation."""
+    earlier = (layouts.turns_in(row[layout.answer]) or [])[:-1]
+    return _texts_in([*(row[name] for name, _ in layout.roles), *earlier])
 
 
 def _texts_in(value: object) -> str:

@@ -36,7 +36,7 @@ _IN_TURN = (*LISTS, "data", "utterances")  # in other columns, a list of texts i
 OF_A_MESSAGE = ("tool_calls", "tool_call_id", "function_call", "reasoning_content", "weight", "train", "loss")
 _BETWEEN = "\n\n"  # an instruction and its input
 _PREFERENCE = "rejected answers are left out"
-_AS_JSON = "conversations have an object or a list in {}, which is written as JSON"
+_AS_JSON = "conversations have an object or a list in {}, which is written as JSON; {} can take a part of it"
 
 
 @dataclass(frozen=True)
@@ -144,7 +144,9 @@ class Layout:
             value = None  # no messages, where otherwise the answer is an empty list
         if self.answers_by_calls:
             value = {"role": "assistant", "tool_calls": calls_of(value, changes)}
-        answer = self._listed(value, changes) or [Message("assistant", _text(self.answer, value, changes))]
+        answer = self._listed(value, changes) or [
+            Message("assistant", _text(self.answer, value, changes, "--data.answer"))
+        ]
 
         said = {message.content.strip() for message in answer}
         questions = [message.content.strip() for message in prompt if message.role == "user"]
@@ -243,13 +245,13 @@ def turns_in(value: object, *, any_role: bool = False) -> list[Record] | None:
     return as_turns(request["messages"] if request else value, any_role=any_role)
 
 
-def _text(column: str, value: object, changes: set[str]) -> str:
+def _text(column: str, value: object, changes: set[str], flag: str = "--data.question") -> str:
     if has_broken_turns(value):
         raise _broken(column, value)
     if is_in_parts(parts := parsed(value), needs_type=True):
         return messages_of({"role": "user", "content": parts}, changes)[0].content
     if isinstance(value, list | dict):
-        changes.add(_AS_JSON.format(column[:40]))
+        changes.add(_AS_JSON.format(column[:40], flag))
     return as_text(value)
 
 

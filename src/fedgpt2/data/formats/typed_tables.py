@@ -52,7 +52,7 @@ def table_documents(
     shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
     if not file.config.column:
         check_one_reading(file, first)
-    column = choose_column(file, {named[0]: []} if named else shown, binary=True)
+    column = choose_column(file, {named[0]: []} if named else shown, binary=True, sample=first)
     if column not in kinds:
         raise UnreadableTextError(f"{file.name}: no text column, it has {', '.join(shown)[:300]}")
     yield from table.texts(column)
