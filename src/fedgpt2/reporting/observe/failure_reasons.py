@@ -67,7 +67,8 @@ EXPLANATIONS: Mapping[Reason, Explanation] = {
     ),
     Reason.WRONG_MANIFEST: Explanation(
         "validator and miner have different data sets",
-        "copy the data set to the miner and give both the same --data.source, or start the validator with --data.share",
+        "copy the data set to the miner and give both the same --data.source and settings for reading it, such as "
+        "--data.column, --data.question and --data.answer, or start the validator with --data.share",
     ),
     Reason.WRONG_ASSIGNMENT: Explanation("the order names data that is not assigned to this miner", _UPDATE),
     Reason.WRONG_STATE: Explanation("the weights that arrived do not fit the model", _UPDATE),
