@@ -23,7 +23,7 @@ from fedgpt2.run.input_paths import DATA_PATHS, located_data, without_origin
 from fedgpt2.run.run_info import RunInfo, read_info
 from fedgpt2.setting_fields import Auto, part_of, plain
 from fedgpt2.system.storage.files import disk_errors
-from fedgpt2.terminal import shell_command, shell_flags
+from fedgpt2.terminal import shell_command, shell_flags, shell_word
 from fedgpt2.types import ModelShape
 
 # The settings of the training. The others are those of the machine, such as device, wallet, miners and folders.
@@ -164,7 +164,8 @@ def kept_notice(config: ValidatorConfig) -> str | None:
     ranking = Ranking(proof=config.ranking.proof)
     usual = flags_of(resolve(ValidatorConfig(model=model, run=run, ranking=ranking, device=config.device)))
     own = [flag for flag, other in zip(flags_of(part_of(config, ValidatorConfig)), usual, strict=True) if flag != other]
-    flags = [f"{flag.name} {flag.shown_default}" for flag in own if stored.get(flag.key) == flag.default]
+    kept = (flag for flag in own if stored.get(flag.key) == flag.default)
+    flags = [f"{flag.name} {flag.shown_default if flag.many else shell_word(flag.shown_default)}" for flag in kept]
     return f"{path} keeps its settings: {' '.join(flags)}" if flags else None
 
 
