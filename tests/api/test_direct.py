@@ -245,6 +245,7 @@ def test_a_host_whose_miner_cannot_start_goes_on_alone(train, tmp_path, words):
     def ends_after(record):
         if record.round == 2:
             text.rename(tmp_path / "renamed.txt")
+            (tmp_path / "run" / "kept-rows").rename(tmp_path / "renamed")
         return any("its own miner cannot start" in line for line in seen.lines)
 
     run = with_a_friend(train, tmp_path, lambda _record: False, ends_after, seen, data={"source": str(text)})
