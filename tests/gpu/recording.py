@@ -78,7 +78,7 @@ def install(count, synchronise, pooling):
         count(captures=1)
         _capture = _Capture()
         try:
-            with pooling(pool):
+            with pooling(pool or graph):  # without a pool, a graph has one of its own
                 yield
         finally:
             ended, _capture = _capture, None
