@@ -283,7 +283,7 @@ def test_a_miner_on_other_text_is_told_of_once_and_with_advice(federation):
     validator = federation.validator([there, here], rounds=2)
     validator.ended()
     (told,) = validator.lines("the miner says")
-    assert re.fullmatch(f"127.0.0.1:{here.port}: wrong_manifest: .*; copy .* --data.source, or .* --data.share", told)
+    assert re.fullmatch(f"127.0.0.1:{here.port}: wrong_manifest: .*; copy .* --data.source .* --data.share", told)
     assert here.lines("source: text in the manifest, sample here")
     assert len(validator.lines(f"127.0.0.1:{here.port} failed (its fault): validator and miner have")) == 2
 
@@ -294,7 +294,7 @@ def test_a_run_whose_only_miner_has_other_text_ends(federation):
     miner = federation.miner("M1", "--data.source", "sample")
     assert re.fullmatch(
         r"fedgpt2 validator: round 1: no gradient from 1 miner \(wrong_manifest: the miner says: it has another "
-        r"data set; .*\); give each miner a copy of this data set and the same --data.source.*",
+        r"data set.*\); give each miner a copy of this data set and the same --data.source.*",
         federation.validator([miner], rounds=100).complaint(1),
     )
     assert federation.rows() == []

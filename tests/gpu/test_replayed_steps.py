@@ -46,6 +46,8 @@ class Run:
 
     def __init__(self, name, gb, **verdicts):
         shapes_only.install()
+        # Emulated tensors need the GIL to be freed, so autograd's own thread may keep a pass's until the next one.
+        torch.autograd.set_multithreading_enabled(False)
         second_device.state.memory = int(gb * 1e9)
         self.verdicts, _ = decide_trials(**verdicts)
         shape = MODELS[name]
