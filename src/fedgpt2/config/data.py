@@ -54,8 +54,13 @@ class DataSource(Settings):
     )
     person: str = setting(
         "",
-        "at a protected site: the column with the id of each row's person, or none",
-        note="All rows of a person are then protected as one. See privacy.md.",
+        "at a protected site: the column with the id of each record's person, or none",
+        note="All records of a person are then protected as one. See privacy.md.",
+    )
+    record: str = setting(
+        "",
+        "at a protected site: each line or paragraph of a text file is a record; empty: the file",
+        note="See privacy.md.",
     )
 
     def __post_init__(self) -> None:
@@ -63,6 +68,8 @@ class DataSource(Settings):
         super().__post_init__()
         if not all(name and role for name, role in self.role_names.items()):
             raise UsageError(f"--data.roles {self.roles}: write pairs such as support=assistant,client=user")
+        if self.record not in ("", "line", "paragraph"):
+            raise UsageError(f"--data.record {self.record}: write line or paragraph, or leave it out")
         if any(self.wordings) and self.column:
             raise UsageError("--data.question and --data.answer take the place of --data.column; leave that out")
 
@@ -84,7 +91,7 @@ class DataSource(Settings):
 
     @property
     def person_column(self) -> str:
-        """The column that `person` names; empty if each row is protected by itself."""
+        """The column that `person` names; empty if each record is protected by itself."""
         return "" if self.person.lower() == NO_PERSON else self.person
 
     @property

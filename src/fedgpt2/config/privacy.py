@@ -18,10 +18,19 @@ class Privacy(Settings):
 
     epsilon: str = setting(
         "8",
-        "privacy budget of each row or person over all runs; off: the host can read the rows",
-        note="Only for runs with sites, with δ = 1e-5. The host's value is also that of the run. See privacy.md.",
+        "privacy budget of a site's data set over all runs; off: the host can read the rows",
+        note="With δ = 1e-5. The host's value is also that of the run. See privacy.md.",
         numeric=True,
     )
+    name: str = setting(
+        "",
+        "name of a site's data set, to which its budget belongs; empty: the one that its file has",
+        note="A new file gives its own name. `fedgpt2 data budgets` lists the names.",
+    )
+    same_as: tuple[str, ...] = setting(
+        (), "earlier data sets with the same data, whose spent budgets this one inherits"
+    )
+    apart_from: tuple[str, ...] = setting((), "earlier data sets with other data, although they may share some text")
 
     def __post_init__(self) -> None:
         """Raise UsageError unless `epsilon` is off or a number in its range."""

@@ -44,8 +44,12 @@ def with_sites(config: V) -> V:
             raise UsageError("--data.without and --data.accept are for a run with --data.sites; leave them out")
         if config.terms != SiteTerms():
             raise UsageError("the flags of --terms are for a run with --data.sites; leave them out")
-    if (data.person_column or config.terms.persons) and not is_protected(config):
-        flag = "--data.person" if data.person_column else "--terms.persons"
+    of_units = {
+        "--data.person": data.person_column,
+        "--data.record": data.record,
+        "--terms.persons": config.terms.persons,
+    }
+    if (flag := next(filter(of_units.get, of_units), "")) and not is_protected(config):
         raise UsageError(
             f"{flag} is for protected sites, so for --data.sites without --privacy.epsilon off; leave it out"
         )

@@ -19,7 +19,7 @@ from fedgpt2.errors import CorpusError, UsageError
 
 IN_MEMORY = "records"  # the folder of a run through which data from memory passes as files
 _HASHES = "hashes"  # the kind of files in the cache
-_PLACES = ("source", "revision", "held_out", "person")  # they say which rows there are, and not how these are read
+_PLACES = ("source", "revision", "held_out", "person", "record")  # they say which rows there are, and not how
 
 
 def find_files(config: DataSource, store: Store) -> tuple[Listing, Kept | None]:

@@ -34,7 +34,7 @@ _OF_ADAM = ("optimizer.beta2", "optimizer.eps")
 # With these, other data would have been refused.
 _READING = (
     *("data.column", "data.question", "data.answer", "data.format", "data.encoding", "data.sheet", "data.roles"),
-    *("data.revision", "data.person"),
+    *("data.revision", "data.person", "data.record"),
 )
 _OF_GROUPS = (  # keys and their beginnings
     *("codec.", "aggregation.", "ranking.", "round.", "limits.", "run.score_windows", "run.check_budget"),
