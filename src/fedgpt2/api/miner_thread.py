@@ -48,6 +48,5 @@ async def _mine(config: MinerConfig, log: Path, rank: LocalRank, at_home: _Say |
         async with AsyncExitStack() as stack:
             connecting = entered_off_loop(connected_locally(resolve(config.device), rank))
             processes = await until_stopped(stop, stack.enter_async_context(connecting))
-            await run_miner(
-                config, stop, lines_for(output, config.log.format).notice, processes=processes, at_home=at_home
-            )
+            say = lines_for(output, config.log.format).notice
+            await run_miner(config, stop, say, processes=processes, at_home=at_home, is_host=True)

@@ -1,7 +1,7 @@
 """The devices of `fedgpt2 train` as one miner: in this process for direct rounds, in other ones for checked rounds.
 
-Either way, each device has a process, and `torch.distributed` adds up their gradients. With adapters, the first
-device always computes in this process, which holds the base.
+Either way, each device has a process, and `torch.distributed` adds up their gradients. With adapters or sites, the
+first device always computes in this process, which holds the base and knows the terms.
 """
 
 import asyncio
@@ -19,13 +19,14 @@ from fedgpt2.api.gpu_share import share_gpu
 from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.config import MinerConfig, ValidatorConfig
 from fedgpt2.config.flags import changed_flags
-from fedgpt2.data.sites.protected_rows import read_units
+from fedgpt2.data.sites.sealed_set import PERSON, SealedSet
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import Refused, SetupError, UsageError
 from fedgpt2.event_loop import entered_off_loop, off_loop
 from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.site.consent import check_terms
-from fedgpt2.miner.site.privacy_account import statement
+from fedgpt2.miner.site.sealing import sealed_for
+from fedgpt2.miner.site.terms_preview import tried_sealing
 from fedgpt2.miner.site.terms_review import Review
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.precision_check import UNCHECKED
@@ -60,11 +61,13 @@ class LocalMachine:
         logs: Path,
         notice: Callable[[str], None],
         at_home: Callable[[str], None] | None = None,
+        example: Callable[[str], None] = lambda _text: None,
     ) -> None:
         """`miner`: its settings, with the first of the `devices`; `logs`: the folder for the processes' output.
 
-        `at_home` gets what only this machine knows of its rows, as a protected site.
+        `at_home` gets what only this machine knows of its rows, as a protected site, and `example` one of them.
         """
+        self._example = example
         self._at_home = at_home
         self._reviewed: set[str] = set()
         self.axon = str(parse(str(miner.axon.port)))
@@ -100,22 +103,30 @@ class LocalMachine:
             for trial in trials:
                 trial.wait(end - time.monotonic())
 
-    def review(self, run: RunTerms) -> None:
+    def review(self, run: RunTerms, *, is_new: bool) -> None:
         """See `OwnMachine`."""
-        own = self._miner.own_data
-        if not (own and self._at_home):
+        with tried_sealing(self._miner) as sealing:
+            own, budget = sealing.present, sealing.statement()
+        if not (own and self._at_home and is_new):
             return
         try:
-            check_terms(run, self._miner)
+            check_terms(run, self._miner, has_persons=own.sealed.noun == PERSON)
         except Refused as refusal:
             raise UsageError(f"no site would take this run: {refusal.detail}") from refusal
-        units = read_units(own)
-        review = Review.of(units, run, run.manifest.seq_len)
-        for subject, line in [*review.lines(), ("budget", statement(units, self._miner.privacy))]:
+        review = Review.of(own, run, run.manifest.seq_len)
+        for subject, line in [*review.lines(), ("budget", budget)]:
             self._reviewed.add(f"{subject}: {line}")
-            self._at_home(f"{subject}: {line}")
+            if subject == "example":
+                self._example(line)
+            else:
+                self._at_home(f"{subject}: {line}")
         if misfit := review.misfit():
-            raise UsageError(f"{own.source}: {misfit}")
+            raise UsageError(f"{self._miner.data.own}: {misfit}")
+
+    def sealed(self, run_id: str) -> SealedSet | None:
+        """See `OwnMachine`."""
+        found = (sealed_for(folder, run_id) for folder in Path(self._miner.run.dir).glob("*/"))
+        return next(filter(None, found), None)
 
     def _show_new(self, line: str) -> None:
         """Show a line of the site at home, unless `review` has just done so."""
@@ -161,7 +172,8 @@ class LocalMachine:
                 miner = replace(miner, gradient=share.gradient)
                 device = share.validator
             self._notice(await off_loop(check_machine, config, device, config.data.sites or 2))
-            async with self._in_thread(miner) if config.model.shape.lora else self._started(miner, first_rank=0):
+            is_here = config.model.shape.lora or config.data.sites
+            async with self._in_thread(miner) if is_here else self._started(miner, first_rank=0):
                 yield device
 
     def _tell_at_home(self, loop: asyncio.AbstractEventLoop, show: Callable[[str], None], line: str) -> None:

@@ -21,6 +21,7 @@ from fedgpt2.data.reading_rules import NO_SPLIT
 from fedgpt2.data.records.matching import IN_MEMORY
 from fedgpt2.data.sites.kept_held_out import held_out_rows, kept_held_out
 from fedgpt2.data.sites.own_data import count_held_out, open_own, split_rule
+from fedgpt2.data.sites.own_records import read_records
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate
@@ -253,7 +254,7 @@ class SitesOrigin(Origin):
         rows = kept_held_out(self.run / KEPT_ROWS) if self.run and is_kept else None
         if rows is None:
             self._check_split(typed, config)
-            rows = held_out_rows(config)
+            rows = held_out_rows(read_records(config).sealed())
         if not rows:
             raise _holds_nothing_out(config)
         return HeldOutRows(self.sites, rows, config.source)

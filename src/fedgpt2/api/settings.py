@@ -12,10 +12,10 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from fedgpt2.config import MinerConfig, SimulationConfig, TrainConfig, ValidatorConfig, path_of
-from fedgpt2.config.data import OFF
+from fedgpt2.config.data import OFF, Data
 from fedgpt2.config.direct_rounds import decide_direct, with_typed_checks
 from fedgpt2.config.flags import flags_of, replace_values, values_of
-from fedgpt2.config.site_restrictions import check_typed
+from fedgpt2.config.site_restrictions import check_typed, implied_by_epsilon
 from fedgpt2.config.sources import FILE_VARIABLE, from_environment, from_file, from_table
 from fedgpt2.errors import UsageError
 from fedgpt2.setting_fields import Auto, Settings
@@ -49,7 +49,10 @@ def configure(defaults: S, given: Mapping[str, Any], file: str | None = None, sh
 
 
 def _with_direct(settings: S, typed: Mapping[str, Any]) -> S:
-    """Decide `--direct` and the budget for checks. Only here can a typed setting be told from one that a run keeps."""
+    """Decide `--direct`, the sites and the budget for checks. Only here can a typed setting be told from a kept one."""
+    data = getattr(settings, "data", None)
+    if isinstance(data, Data) and (not data.sites or "data.sites" in typed):
+        settings = replace_values(settings, implied_by_epsilon(typed))
     if isinstance(settings, ValidatorConfig):
         check_typed(settings, typed)
         settings = cast("S", with_typed_checks(settings, typed))

@@ -13,9 +13,10 @@ from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.preparation.prepared_file import PreparedSource
 from fedgpt2.data.sites.learnt_rows import is_noted, lesson_of
 from fedgpt2.data.sites.own_data import open_own, read_own, size_of
-from fedgpt2.data.sites.protected_rows import read_units
+from fedgpt2.data.sites.own_records import read_records
 from fedgpt2.miner.site.consent import fingerprint_keys
-from fedgpt2.miner.site.privacy_account import members_in
+from fedgpt2.miner.site.data_sets import open_account
+from fedgpt2.miner.site.earlier_accounts import has_same_split
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.site_groups import read_groups
 from fedgpt2.run.migration.converted_copy import readable
@@ -28,8 +29,8 @@ def is_split_as_trained(config: DataSource, sites: Manifest, run_id: str, hosted
     `hosted`: the directory of that run, if these are the files of its host.
     """
     if sites.is_protected:
-        training = {(unit.key, unit.digest) for unit in read_units(config).training}
-        return any(members <= training for members in members_in(run_id))
+        with open_account(is_trial=True) as account:
+            return has_same_split(account, run_id, read_records(config).sealed())
     return _has_declared(config, sites, hosted) if hosted else _has_noted(config, run_id)
 
 

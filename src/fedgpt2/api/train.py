@@ -45,7 +45,7 @@ from fedgpt2.config.site_restrictions import with_sites
 from fedgpt2.config.training import CHEAP
 from fedgpt2.errors import NothingLearntError, SetupError
 from fedgpt2.event_loop import Stop
-from fedgpt2.miner.site.privacy_account import discard_answers
+from fedgpt2.miner.site.sealing import discard_answers
 from fedgpt2.model.device.host_limits import usable_cores
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.protocol.identity.wallet import has_hotkey
@@ -158,7 +158,8 @@ def _train_as_one(
     if validator.device == "cpu":  # this process is one of those that share the cores
         validator = replace(validator, run=replace(validator.run, threads=miner.run.threads))
     logs = path_of("--run.dir", validator.run.dir) / "logs"
-    machine = LocalMachine(miner, devices, logs, shown.notice, shown.announce if is_protected(validator) else None)
+    at_home = shown.announce if is_protected(validator) else None
+    machine = LocalMachine(miner, devices, logs, shown.notice, at_home, shown.example)
     run(lambda stop: _supervised(validator, form, machine.ended, stop, shown, machine), handle_signals=handle_signals)
     return machine
 

@@ -242,6 +242,13 @@ class VerifySettings(DataSettings):
 
 
 @dataclass(frozen=True)
+class BudgetsSettings:
+    """Settings of `fedgpt2 data budgets`."""
+
+    json: bool = setting(False, "print the list as JSON", common=True)
+
+
+@dataclass(frozen=True)
 class PrefetchSettings(DataSettings):
     """Settings of `fedgpt2 data prefetch`."""
 

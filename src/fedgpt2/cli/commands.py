@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from fedgpt2.cli.command_settings import (
     BackupSettings,
+    BudgetsSettings,
     DashboardSettings,
     DemoSettings,
     EvaluateSettings,
@@ -235,6 +236,12 @@ COMMANDS: Mapping[str, Command] = {
         "--data.source sample",
         shown="data.source data.column data.question data.answer model.init data.sites data.person "
         "terms.answers terms.system pages",
+    ),
+    "data budgets": Command(
+        BudgetsSettings(),
+        "cli.data_budgets:run",
+        "List the data sets of this user's protected sites, with what each has spent.",
+        "--json",
     ),
     "data prefetch": Command(
         PrefetchSettings(),

@@ -32,7 +32,6 @@ from fedgpt2.data.preparation.prepared_file import PreparedSource
 from fedgpt2.data.preparation.user_files import Files, read_chats
 from fedgpt2.data.row_groups.source import ParquetSource
 from fedgpt2.data.sites.own_data import report_on
-from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.data.sources import divide, is_local, notices, open_source, split_notice
 from fedgpt2.errors import UsageError
@@ -55,8 +54,9 @@ def verify(settings: VerifySettings) -> int:
     """Describe the data set, account for its documents, count an epoch, read some pages, and check the cache."""
     if settings.data.sites:
         return _verify_own(settings)
-    if settings.terms != SiteTerms() or settings.data.person_column:
-        raise UsageError("--data.person and the flags of --terms are for a site; add --data.sites with their number")
+    if settings.terms != SiteTerms() or settings.data.person_column or settings.data.record:
+        flags = "--data.person, --data.record and the flags of --terms"
+        raise UsageError(f"{flags} are for a site; add --data.sites with their number")
     _, corpus = open_new(settings)
     with closing(corpus):
         source = corpus.source
@@ -103,7 +103,7 @@ def _verify_own(settings: VerifySettings) -> int:
 
 def _print_protected(config: ValidatorConfig) -> None:
     """Print how a protected site reads its files under the host's terms, and what its rows have spent."""
-    from fedgpt2.miner.site.privacy_account import statement  # these import torch
+    from fedgpt2.miner.site.sealing import trial_sealing  # these import torch
     from fedgpt2.miner.site.terms_review import Review
     from fedgpt2.training.privacy.hyperparameters import min_rows
     from fedgpt2.validator.sites.estimates import first_corpus
@@ -111,12 +111,14 @@ def _print_protected(config: ValidatorConfig) -> None:
 
     corpus = first_corpus(config)
     run = RunTerms(config.model.shape, corpus.manifest, terms_for(config, None), corpus.tokenizer)
-    units = read_units(part_of(config.data, DataSource))
-    review = Review.of(units, run, corpus.manifest.seq_len)
+    with trial_sealing(part_of(config.data, DataSource), config.privacy) as sealing:
+        own, budget = sealing.present, sealing.statement()
+    assert own, "a site without a folder has no run that has ended"  # noqa: S101
+    review = Review.of(own, run, corpus.manifest.seq_len)
     needed = f"; all sites together need at least {min_rows(config.data.sites, config.privacy.limit):,}"
     for subject, line in review.lines():
-        _print_line(subject, line + needed * (subject == "rows"))
-    _print_line("budget", statement(units, config.privacy))
+        _print_line(subject, line + needed * (subject == "units"))
+    _print_line("budget", budget)
     if misfit := review.misfit():
         _print_line("warning", misfit)
 

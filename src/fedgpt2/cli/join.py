@@ -4,7 +4,8 @@ import sys
 from dataclasses import replace
 
 from fedgpt2.api.miner import run_miner
-from fedgpt2.cli.join_consent import agreed, can_ask
+from fedgpt2.cli.join_consent import agreed
+from fedgpt2.cli.site_questions import can_ask
 from fedgpt2.config import MinerConfig
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.errors import UsageError
@@ -22,7 +23,7 @@ def run(config: JoinConfig, link: str = "") -> int:
     split_link(link)
     miner = replace(part_of(config, MinerConfig), validator=link)
     device = resolve(config.device)
-    if (own := miner.own_data) and not miner.terms.code and can_ask():
+    if (own := miner.own_data) and can_ask():
         if (pinned := agreed(miner, own)) is None:
             print("this site has not joined, and has sent nothing of its rows")
             return 0

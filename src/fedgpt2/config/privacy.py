@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from fedgpt2.config.data import OFF
 from fedgpt2.errors import UsageError
-from fedgpt2.setting_fields import Settings, setting
+from fedgpt2.setting_fields import Settings, auto, setting
 
 DELTA = 1e-5
 EPSILON_RANGE = (0.01, 400.0)  # within which the accountant is exact
@@ -17,9 +17,9 @@ class Privacy(Settings):
     """Differential privacy for the rows of sites."""
 
     epsilon: str = setting(
-        "8",
+        auto("8"),
         "privacy budget of a site's data set over all runs; off: the host can read the rows",
-        note="With δ = 1e-5. The host's value is also that of the run. See privacy.md.",
+        note="With δ = 1e-5. The host's value is also that of the run, and implies `--data.sites 1`. See privacy.md.",
         numeric=True,
     )
     name: str = setting(
@@ -27,9 +27,7 @@ class Privacy(Settings):
         "name of a site's data set, to which its budget belongs; empty: the one that its file has",
         note="A new file gives its own name. `fedgpt2 data budgets` lists the names.",
     )
-    same_as: tuple[str, ...] = setting(
-        (), "earlier data sets with the same data, whose spent budgets this one inherits"
-    )
+    same_as: tuple[str, ...] = setting((), "earlier data sets with the same data, whose spending this one inherits")
     apart_from: tuple[str, ...] = setting((), "earlier data sets with other data, although they may share some text")
 
     def __post_init__(self) -> None:

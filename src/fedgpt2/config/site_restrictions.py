@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from fedgpt2.config.conditions import is_protected
-from fedgpt2.config.data import DataSource
+from fedgpt2.config.data import OFF, DataSource
 from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import MinerConfig, TrainConfig, ValidatorConfig
@@ -44,12 +44,15 @@ def with_sites(config: V) -> V:
             raise UsageError("--data.without and --data.accept are for a run with --data.sites; leave them out")
         if config.terms != SiteTerms():
             raise UsageError("the flags of --terms are for a run with --data.sites; leave them out")
-    of_units = {
+    flags = {
         "--data.person": data.person_column,
         "--data.record": data.record,
         "--terms.persons": config.terms.persons,
+        "--privacy.name": config.privacy.name,
+        "--privacy.same_as": config.privacy.same_as,
+        "--privacy.apart_from": config.privacy.apart_from,
     }
-    if (flag := next(filter(of_units.get, of_units), "")) and not is_protected(config):
+    if (flag := next(filter(flags.get, flags), "")) and not is_protected(config):
         raise UsageError(
             f"{flag} is for protected sites, so for --data.sites without --privacy.epsilon off; leave it out"
         )
@@ -73,6 +76,15 @@ def check_typed(config: ValidatorConfig, typed: Mapping[str, object]) -> None:
     for key, why in _SWITCHES.items() if config.data.sites else ():
         if typed.get(key, _FIXED[key]) != _FIXED[key]:
             raise UsageError(f"--{key} {str(typed[key]).lower()} does not work with --data.sites: {why}; leave it out")
+
+
+def implied_by_epsilon(typed: Mapping[str, object]) -> dict[str, object]:
+    """Return the settings that follow from the `typed` ones: whoever names an ε wants a protected run."""
+    if typed.get("privacy.epsilon", OFF) == OFF or typed.get("data.sites"):
+        return {}
+    if "data.sites" in typed:
+        raise UsageError("--privacy.epsilon protects only a run with sites; give --data.sites 1, or leave it out")
+    return {"data.sites": 1}
 
 
 def fixed_by_sites(config: ValidatorConfig) -> dict[str, object]:

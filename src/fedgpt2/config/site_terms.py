@@ -26,7 +26,7 @@ class AgreedTerms(Settings):
     code: str = setting(
         "",
         "as a site, work only under the terms with this code, which `fedgpt2 doctor join` prints",
-        note="With it, `join` does not ask. See sites.md.",
+        note="`join` in a terminal asks in its place; any other site needs it. See sites.md.",
     )
 
     def __post_init__(self) -> None:

@@ -42,7 +42,7 @@ SLOTS = 1  # the data scheme of minimal miners, in which each slot walks its own
 EPOCHS = 4  # the scheme of runs: shuffled epochs over any pages, or over packed conversations (spec/data.md)
 SCHEMES = (SLOTS, EPOCHS)  # in which miners get orders; a stored run's manifest may also have 2 or 3
 SITES = 5  # the scheme of runs with sites, whose manifest says how to read data, and lists none; only sites announce it
-PROTECTED_SITES = 6  # the same if the sites protect their rows, which they then read by `data.sites.protected_rows`
+PROTECTED_SITES = 6  # the same if the sites protect their rows, which they then read by `data.sites.own_records`
 
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 MANIFEST_BYTES = 8 << 20  # maximum size of a manifest; a list of RefinedWeb's 5,534 files would take 0.7 MB

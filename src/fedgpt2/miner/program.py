@@ -2,8 +2,9 @@
 
 import asyncio
 import signal
+import sys
 from collections.abc import Callable, Coroutine, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,8 +15,8 @@ import torch
 from fedgpt2.config import DataSource, MinerConfig, Wallet, path_of
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.site_restrictions import check_site
-from fedgpt2.data.reading_rules import reading_of
-from fedgpt2.data.sites.own_data import read_own
+from fedgpt2.data.reading_rules import Reading, reading_of
+from fedgpt2.data.sites.own_data import read_own, sealed_reading
 from fedgpt2.data.sources import check_source, corpus_for
 from fedgpt2.errors import CorpusError, SetupError, UsageError
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
@@ -33,10 +34,12 @@ from fedgpt2.miner.page_cache import PageCache
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.shared_memory import serve_shared
 from fedgpt2.miner.site.answers import Site
-from fedgpt2.miner.site.consent import Consent, site_wallet
+from fedgpt2.miner.site.consent import Consent, lacking_code, site_wallet
 from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.site.notices import first_lines, last_lines
-from fedgpt2.miner.site.privacy_account import discard_answers
+from fedgpt2.miner.site.sealing import discard_answers
+from fedgpt2.miner.site.silence import silence
+from fedgpt2.miner.site.terms_preview import check_data, show_offer
 from fedgpt2.miner.trainer import Trainer
 from fedgpt2.model.device import memory as device_memory
 from fedgpt2.model.device import precision, selection
@@ -59,6 +62,7 @@ from fedgpt2.reporting.observe.miner_lines import MinerScreen
 from fedgpt2.reporting.observe.waiting import announced, report_progress
 from fedgpt2.setting_fields import Auto
 from fedgpt2.system.storage.locks import exclusive
+from fedgpt2.system.storage.private_output import is_private
 from fedgpt2.terminal import shell_flags
 from fedgpt2.training.gradient.distributed import compute_parts
 from fedgpt2.training.gradient.process_group import Processes
@@ -85,6 +89,7 @@ async def run_miner(
     ready: Callable[[str], None] | None = None,
     screen: MinerScreen | None = None,
     at_home: Callable[[str], object] | None = None,
+    is_host: bool = False,
 ) -> int:
     """Serve until `stop` is set; returns the exit code. `encoder`, `strategy` and `subnet` replace the default ones.
 
@@ -92,12 +97,21 @@ async def run_miner(
     `say` prints a line; a `screen` gets the news and the routine of the rounds instead.
     `processes`: the processes that compute the gradients, if there are several; all but this one run `assist`.
     `ready` gets the miner's entry for `--axons` when it accepts orders.
-    `at_home` also gets what a site learns of its own rows.
+    `at_home` also gets what a site learns of its own rows. `is_host`: whether a site's owner has set the terms.
     Raises, before the port opens: DeviceError, UsageError (validators, model, strategy or wallet), CorpusError,
     RunDirectoryError, PortInUseError; later DeviceError, DiskFullError or RunDirectoryError.
     """
     device = selection.prepare(config.device, config.run.threads)
-    mine = partial(_mine, device, encoder=encoder, strategy=strategy, processes=processes, subnet=subnet, ready=ready)
+    mine = partial(
+        _mine,
+        device,
+        encoder=encoder,
+        strategy=strategy,
+        processes=processes,
+        subnet=subnet,
+        ready=ready,
+        is_host=is_host,
+    )
     check_network(config)
     await off_loop(check_kept, config.keep)
     if any(each.via for each in _called(config)) and config.use_relay:
@@ -105,6 +119,8 @@ async def run_miner(
     if own := config.own_data:
         check_site(config)
         config = replace(config, wallet=site_wallet(config.wallet, own.source)) if _is_guest(config) else config
+        if _is_guest(config) and not config.terms.code:  # any other site sees the terms only in its first order
+            return await _end_without_code(config, stop, say)
     wallet = config.wallet
     number = 1
     while True:
@@ -116,6 +132,15 @@ async def run_miner(
         number += 1
         wallet = replace(wallet, hotkey=f"{config.wallet.hotkey}-{number}")
         say(f"another machine works for this run with the same key, so this one takes --wallet.hotkey {wallet.hotkey}")
+
+
+async def _end_without_code(config: MinerConfig, stop: Stop, say: Callable[[str], None]) -> int:
+    """Show a site the terms of its link's run, and raise the UsageError that names their code."""
+    with suppress(Stopped):
+        await until_stopped(stop, off_loop(check_data, config))
+        signer = Signer(await off_loop(open_hotkey, config.wallet, create=True, notice=say, is_quiet=True))
+        raise lacking_code(await until_stopped(stop, show_offer(config, signer, say, may_quote=is_private(sys.stdout))))
+    return 0
 
 
 async def _mine(
@@ -131,6 +156,7 @@ async def _mine(
     ready: Callable[[str], None] | None,
     screen: MinerScreen | None,
     at_home: Callable[[str], object] | None,
+    is_host: bool,
 ) -> int:
     """Build the parts of a miner with the hotkey of `config.wallet`, and `serve`."""
     await off_loop(check_consent, config.base)
@@ -171,7 +197,10 @@ async def _mine(
     )
     with exclusive(folder, "is in use by another miner with this hotkey; choose another --wallet.hotkey"):
         if own := config.own_data:
-            site = await off_loop(_open_site, config, own, folder, screen or MinerScreen(say), at_home)
+            # The host's own site has nobody to hide from, since its caller is this process.
+            quiet = nullcontext if is_host else partial(silence, asyncio.get_running_loop())
+            files = partial(SiteFiles, is_host=is_host, silence=quiet)
+            site = await off_loop(_open_site, config, own, folder, screen or MinerScreen(say), at_home, files)
             context = replace(context, corpus=site.corpus, pages=None, site=site)
             config = replace(config, keep=config.keep or str(folder / "models"))  # every site gets the model
         journal = await off_loop(OrderJournal, folder)
@@ -179,7 +208,12 @@ async def _mine(
 
 
 def _open_site(
-    config: MinerConfig, own: DataSource, folder: Path, screen: MinerScreen, at_home: Callable[[str], object] | None
+    config: MinerConfig,
+    own: DataSource,
+    folder: Path,
+    screen: MinerScreen,
+    at_home: Callable[[str], object] | None,
+    files: Callable[[MinerConfig, Consent, Path, Callable[[str], None]], SiteFiles],
 ) -> Site:
     """Build the parts of a site in the miner's `folder`, and say what it agrees to. Blocking."""
 
@@ -188,12 +222,13 @@ def _open_site(
         if at_home:
             at_home(line)
 
-    secret = "".join(each.secret for each in _called(config))
-    consent = Consent(folder, secret, needs_protection=config.privacy.is_on)
-    corpus = SiteFiles(config, consent, folder, say)
-    if config.privacy.is_on:
-        _ = corpus.units  # so that the faults of the files show before any run
-    site = Site(consent, corpus, folder, reading_of(read_own(own)))
+    consent = Consent.of(config, folder)
+    corpus = files(config, consent, folder, say)
+    if not config.privacy.is_on:
+        reading = reading_of(read_own(own))
+    else:  # the data is sealed before the site connects
+        reading = sealed_reading(present.sealed) if (present := corpus.sealing.present) else Reading()
+    site = Site(consent, corpus, folder, reading)
     for line in first_lines(own, config.privacy, site.log):
         screen.notice(line)
     return site
@@ -219,7 +254,7 @@ def needs_own_text(config: MinerConfig) -> bool:
 
 def _open_text(config: MinerConfig, say: Callable[[str], None], progress: Callable[[float], None]) -> RecentData:
     """Open the miner's own text, if it needs one. Blocking. Raises CorpusError or UsageError."""
-    if own := config.own_data:
+    if (own := config.own_data) and not config.privacy.is_on:
         read_own(own, progress=progress)  # only to show its faults now; `SiteFiles` reads it as the run asks
     if own or not needs_own_text(config):
         return RecentData(default_source(config.data, say))

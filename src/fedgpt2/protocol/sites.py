@@ -20,6 +20,7 @@ from fedgpt2.types import ModelShape
 
 DOCUMENT_BYTES = 4096  # most of the answer to a question
 MOST_HELD_OUT = 4096  # sequences that a site offers for validation
+SILENT_SECONDS = 600.0  # for which a validator lets a protected site go without responding, while it computes
 MAX_STEPS = 1024  # of a protected run
 RUN_REFUSED = "run_refused"  # the `reason` of a receipt without a run, after which a site ends
 
@@ -105,7 +106,7 @@ class SiteRequest(Struct, frozen=True, omit_defaults=True):
 class Count(Message, frozen=True, kw_only=True):
     """All that a validator knows of a protected site's data. The first two fields follow from counts with noise."""
 
-    rows: Annotated[int, Meta(ge=0, le=10**10)]  # units that train; one that has spent some of its budget counts less
+    rows: Annotated[int, Meta(ge=0, le=10**10)]  # units that train; they count less if the budget is short
     conversations: bool  # whether any of them has one
     persons: bool = False  # whether each unit is a person; it follows from the site's flags
 
@@ -139,7 +140,7 @@ class Size(Message, frozen=True, kw_only=True):
     @property
     def unit(self) -> str:
         """What each of a protected site's `sequences` stands for."""
-        return "person" if self.persons else "row"
+        return "person" if self.persons else "record"
 
     def check(self, seq_len: int) -> None:
         """Raise MinerFault if no data set with sequences of `seq_len` tokens has these numbers."""
@@ -174,6 +175,12 @@ def site_request(order: Order) -> SiteRequest | None:
     if order.is_question != (request is not None and request.ask != "gradient"):
         raise ProtocolError("only the questions to a site are answered in JSON")
     return request
+
+
+def may_be_silent(order: Order) -> bool:
+    """Whether an order is one of a protected run, in which a site responds to nothing until its deadline."""
+    request = site_request(order)
+    return bool(request and request.terms and request.terms.epsilon)
 
 
 def check_targets(targets: int, sequences: int, seq_len: int) -> None:

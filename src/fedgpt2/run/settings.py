@@ -34,7 +34,10 @@ _KEPT = (
     *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.full_length", "run.check_budget"),
     *("limits.gradient_norm", "privacy."),
 )
-_NOT_KEPT = ("data.cache", "data.cache_gb", "data.kept_rows", "data.without", "data.accept")
+_NOT_KEPT = (
+    *("data.cache", "data.cache_gb", "data.kept_rows", "data.without", "data.accept"),
+    *("privacy.same_as", "privacy.apart_from"),  # which the account remembers
+)
 _END = ("rounds", "tokens", "epochs")
 # Other lines speak of these, or they cannot change.
 _UNREPORTED = (
@@ -93,6 +96,8 @@ def kept_settings(path: Path, found: RunInfo, given: Mapping[str, Any]) -> dict[
     if not stored.get("ranking.discount") and _gets_strangers(found, given):
         changed.update(("ranking.discount", "ranking.no_log_discount"))
     stored |= located_data(stored, found.called_from or "", path)
+    if not stored.get("data.sites"):  # kept, it would count as typed, and ask for sites
+        changed.add("privacy.epsilon")
     kept = {key: value for key, value in stored.items() if key not in changed}
     return kept | without_origin(found, given)
 

@@ -14,7 +14,7 @@ from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.held_out_rows import HELD_OUT_SHARE, Seen, Sides, SplitRule
 from fedgpt2.data.manifest import Manifest, has_same_held_out, read_manifest
 from fedgpt2.data.records.matching import find_files
-from fedgpt2.data.sites.protected_rows import PROTECTED_SHARE
+from fedgpt2.data.sites.sealed_set import PROTECTED_SHARE
 from fedgpt2.model.pretrained.json_files import read_json
 from fedgpt2.run.migration.rows import sides_of
 from fedgpt2.run.recipe import read_recipe, run_around

@@ -19,6 +19,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.corpus import local
 from fedgpt2.data.sampler import EpochSampler
+from fedgpt2.data.sites.sealed_set import SealedSet
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import Stop, Stopped, off_loop
@@ -67,8 +68,11 @@ class OwnMachine(Protocol):
     def mining(self, config: ValidatorConfig, validator: Hotkey) -> AbstractAsyncContextManager[torch.device]:
         """Run them as a miner for `validator` only; yields its device. Raises SetupError if both do not fit."""
 
-    def review(self, run: RunTerms) -> None:
-        """Show how their rows are read under a protected run's terms. Blocking. Raises UsageError for a misfit."""
+    def review(self, run: RunTerms, *, is_new: bool) -> None:
+        """Raise UsageError if their data cannot be sealed for a protected run; for a new one, show it. Blocking."""
+
+    def sealed(self, run_id: str) -> SealedSet | None:
+        """Return the set that their site keeps for a protected run, until that has ended. Blocking."""
 
     async def started(self, connecting: Awaitable[None]) -> None:
         """Wait until their miner is connected. Raises SetupError if it ends before that."""

@@ -25,7 +25,7 @@ from fedgpt2.data.packing.packed_pages import pack
 from fedgpt2.data.page_source import CONVERSATIONS, DOCUMENTS, Pool
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
 from fedgpt2.data.preparation.user_files import Files, read_chats
-from fedgpt2.data.sites.terms import usable_examples
+from fedgpt2.data.sites.record_rows import usable_examples
 from fedgpt2.data.sources import divide, open_source
 from fedgpt2.data.token_cache import TokenCache
 from fedgpt2.errors import CorpusError, UsageError

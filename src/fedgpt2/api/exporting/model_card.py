@@ -9,7 +9,6 @@ import msgspec
 
 from fedgpt2.config.data import OFF
 from fedgpt2.config.model import ModelSize
-from fedgpt2.data.sites.protected_rows import PIECE_BYTES
 from fedgpt2.model.chat.template import PLAIN, ChatTemplate
 from fedgpt2.model.pretrained.config import model_config
 from fedgpt2.model.pretrained.extras import NO_TEXT, OWN_TEXT, OWN_TEXT_FACT
@@ -103,14 +102,13 @@ Nobody else had a site's data, so nobody has checked its work. Sites choose thei
 | name | hotkey | rounds | tokens |
 |---|---|---|---|
 {table}"""
-_A_ROW = (
-    f"A row is a conversation, or up to {PIECE_BYTES:,} bytes of plain text, and rows with the same question count\n"
-    "as one. The guarantee is weaker for a person with several rows."
-)
 _UNITS = {
-    "row": f"**any one row** of any site.\n{_A_ROW}",
-    "person": "**any one person** of any site, with all their rows at that site.",
-    "person or row": f"**any one row** of any site, and at some sites any one person with all their rows.\n{_A_ROW}",
+    "record": "**any one record** of any site.\nThe guarantee is weaker for a person with several records.",
+    "person": "**any one person** of any site, with all their records at that site.",
+    "person or record": "**any one record** of any site, and at some sites any one person with all their records.",
+    # of a run that a release before 0.10 has trained
+    "row": "**any one row** of any site.\nA row is a conversation, or up to 1,000 bytes of plain text.",
+    "person or row": "**any one row** of any site, and at some sites any one person with all their rows.",
 }
 _OF_PROTECTED_SITES = """\
 Each site trained on data of its own; ask the sites for its licence. {files}

@@ -19,6 +19,7 @@ from fedgpt2.reporting.observe.console_totals import Board, MinerStats
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.ledger.site_groups import read_groups
+from fedgpt2.run.migration.releases import is_before_records
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.run_info import without_site_data
 from fedgpt2.version import __version__
@@ -40,6 +41,8 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
         groups = read_groups(ledger, number)
     terms = groups[-1].terms if groups else None
     unit = " or ".join(sorted({site.size.unit for group in groups for site in group.sites}))
+    if is_before_records(run.facts.get("versions") or {}):  # those releases had other units
+        unit = unit.replace("record", "row")
     is_simulated = any(map(_is_simulated, board.miners))
     is_alone = all(each.hotkey in own for each in board.miners.values()) and not (groups or is_simulated)
     return {

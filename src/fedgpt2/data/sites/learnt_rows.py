@@ -114,7 +114,7 @@ def count_learnt(own: DataSource, lessons: Iterable[Lesson]) -> int:
 
     A row is found in any format, with any answer, and as plain text. Raises CorpusError or UsageError for `own`.
     """
-    rows = set(_rows(list(_documents(Files.of(own, lambda _share: None)))))
+    rows = set(_rows(list(documents_in(Files.of(own, lambda _share: None)))))
     wanted = {key for row in rows for key in row.keys}
     whole: set[int] = set()
     within: set[int] = set()
@@ -137,12 +137,13 @@ def _read_again(lesson: Lesson, keys: set[int], own: DataSource) -> list[Documen
         with suppress(CorpusError, UsageError):  # the files are gone or changed, so only the keys are left
             config = DataSource(**lesson.data, cache=own.cache, cache_gb=own.cache_gb)
             files = Files.of(config, lambda _share: None)
-            documents = _documents(files) if files.listing.size <= _MOST_READ else ()
+            documents = documents_in(files) if files.listing.size <= _MOST_READ else ()
             return [each for each in documents if not keys or _key_in_run(each) in keys]
     return []
 
 
-def _documents(files: Files) -> Iterator[Document]:
+def documents_in(files: Files) -> Iterator[Document]:
+    """Yield the conversations and the texts of some files. Raises CorpusError or UsageError."""
     rules = Rules(cuts=files.rules.cuts, template=plain_template())
     for opened in tables_of(files.by(rules).records()):
         with opened as table:

@@ -5,7 +5,7 @@ has no validation set if that is too little. The functions raise CorpusError, or
 """
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 from dataclasses import asdict, replace
 from functools import partial
@@ -21,6 +21,7 @@ from fedgpt2.config.data import NO_FILES, OFF
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.epochs import sequence_order
 from fedgpt2.data.evaluation_stream import PackedRows, Stream, read_whole
+from fedgpt2.data.formats.open_file import Document
 from fedgpt2.data.held_out_rows import SplitRule
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing.best_fit import SequenceLengths
@@ -28,15 +29,18 @@ from fedgpt2.data.packing.packed_pages import packed_for
 from fedgpt2.data.page_source import CONVERSATIONS, PageSource, Pool
 from fedgpt2.data.preparation.held_out_conversations import HELD_OUT_PART
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
+from fedgpt2.data.preparation.rendering import without_surrogates
 from fedgpt2.data.preparation.spool import Progress
 from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.reading_report import CUT_AT_TURN, CUT_IN_TURN, NO_ROOM
-from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_DRAW, SPLIT_BY_QUESTION
-from fedgpt2.data.sites.learnt_rows import lesson_of, note
+from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_DRAW, SPLIT_BY_QUESTION, Reading
+from fedgpt2.data.sites.learnt_rows import documents_in, lesson_of, note
+from fedgpt2.data.sites.sealed_set import SealedSet
 from fedgpt2.data.sources import divide, notices, open_source
 from fedgpt2.data.token_cache import TokenCache
 from fedgpt2.errors import TooSmallError
-from fedgpt2.model.chat.template import ChatTemplate, plain_template
+from fedgpt2.model.chat.messages import Chat, system_of
+from fedgpt2.model.chat.template import ChatTemplate, VariableCount, plain_template
 from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.sites import MOST_HELD_OUT, Size
@@ -80,11 +84,29 @@ def exposure(privacy: Privacy, data: DataSource) -> str:
             "your files are not sent, but with --privacy.epsilon off the host can reconstruct text from a gradient; "
             "the model can repeat your text to anybody who has it, and any one site can spoil the model"
         )
-    unit = "person" if data.person_column else "row"
+    unit = "person" if data.person_column else data.record or "record"
     return (
-        f"each of your {unit}s spends at most ε = {privacy.limit:g} over all its runs, whatever the host does; what "
-        "many rows have in common is not hidden, and any one site can spoil the model"
+        f"your data set gives away at most ε = {privacy.limit:g} of each {unit} over all its runs, whatever the host "
+        "does; what many records have in common is not hidden, and any one site can spoil the model"
     )
+
+
+def sealed_reading(sealed: SealedSet, template: ChatTemplate | None = None) -> Reading:
+    """Return the system message and the variables of a protected site's conversations, for its owner's own use."""
+    template = template or plain_template()
+    contents = (record.content for unit in sealed.side(held_out=False) for record in unit.records)
+    chats = [each for each in contents if isinstance(each, Chat)]
+    variables = VariableCount()
+    for chat in chats:
+        variables.add(chat.variables, template.source)
+    systems = {without_surrogates(system_of(chat)) for chat in chats}
+    system = systems.pop() if len(systems) == 1 else ""
+    return Reading(template=template if chats else None, variables=variables.usual(), system=system)
+
+
+def documents_of(config: DataSource) -> Iterator[Document]:
+    """Yield the conversations and the texts of a site's files, as a run without protection reads them."""
+    return documents_in(Files.of(config, lambda _share: None))
 
 
 def split_rule(run: Manifest) -> SplitRule:

@@ -31,7 +31,7 @@ class Record:
     @cached_property
     def digest(self) -> bytes:
         """A hash that two records share only if every run reads them alike."""
-        return _hash([msgspec.to_builtins(self.content), self.has_reasoning_column])
+        return _hash([self.content, self.has_reasoning_column])
 
 
 @dataclass(frozen=True)
@@ -53,9 +53,7 @@ class SealedSet:
     @cached_property
     def digest(self) -> str:
         """A hash that changes with any unit."""
-        units = [
-            [unit.key.hex(), unit.is_held_out, *(each.digest.hex() for each in unit.records)] for unit in self.units
-        ]
+        units = [[unit.key, unit.is_held_out, [each.digest for each in unit.records]] for unit in self.units]
         return _hash([self.noun, units]).hex()
 
     def side(self, *, held_out: bool) -> list[Unit]:
@@ -85,4 +83,4 @@ def _draw(content: str | Chat) -> int:
 
 
 def _hash(value: object) -> bytes:
-    return blake3.blake3(json.dumps(value).encode()).digest(16)
+    return blake3.blake3(json.dumps(msgspec.to_builtins(value)).encode()).digest(16)

@@ -106,25 +106,25 @@ class SiteCore(TrainingCore):
     ) -> tuple[Contribution, Blob]:
         if request.ask == "lengths" or (request.ask == "gradient" and not request.schedule):
             raise Refused(Reason.BAD_MESSAGE, f"a protected run has no such request for {request.ask}")
-        run = self.site.corpus.protected(order, self.trainer.device)
+        corpus = self.site.corpus
         model = self.trainer.model_with(order.model, weights)
         check = partial(check_stop, stop)
         nothing = ComputeResult(loss=0.0, tokens=0, seconds=0.0)
         if request.ask == "gradient" and request.schedule:
-            run.step(order.round, request.schedule, model, self.out, check)
+            corpus.protected(order, model).step(order.round, request.schedule, model, self.out, check)
             answer, blob = encoder.encode(order, work_id, nothing, self.out)
             self.site.note(order, f"a sum of clipped gradients with noise ({volume(blob.ref.length)})")
             return answer, blob
 
         document: Message
         if request.ask == "size":
-            run.try_out(model)
-            document = count = run.count()
+            document = count = corpus.protected(order, model).count(model, check)
             kind = "with" if count.conversations else "without"
-            units = many(count.rows, run.review.units.noun)
+            units = many(count.rows, "person" if count.persons else "record")
             self.site.note(order, f"a count with noise: about {units}, {kind} conversations")
         else:
-            run.finish(model, check)
+            if corpus.sealing.is_complete() and corpus.sealing.present:
+                corpus.protected(order, model).finish(model, check)
             document = Done()
             self.site.note(order, "word that the validation loss is measured, but not that loss")
         blob = Blob.of(MANIFEST_CODEC, b"", memoryview(encode(document)))

@@ -17,15 +17,15 @@ from msgspec import Meta, Struct
 from fedgpt2.config import MinerConfig, Wallet
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
 from fedgpt2.data.sites.terms import RunTerms
-from fedgpt2.errors import Reason, Refused, RunDirectoryError
+from fedgpt2.errors import Reason, Refused, RunDirectoryError, UsageError
 from fedgpt2.model.tokenizer.safe_kinds import unknown_part
+from fedgpt2.network.link.validator_address import validator_addresses
 from fedgpt2.protocol.messages import STRATEGY, Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import site_request
 from fedgpt2.protocol.work_log import log_request
 from fedgpt2.system.storage.files import disk_errors, write_durably
 from fedgpt2.terminal import shell_command
-from fedgpt2.training.privacy.clipping import keeps_rows_apart
 
 
 class _Stored(Struct, frozen=True):
@@ -74,6 +74,17 @@ class Consent:
         self._stored = found.get(self._file)
         self._keys = {(each.validator, each.run_id): each.key for each in found.values()}
 
+    @classmethod
+    def of(cls, config: MinerConfig, folder: Path) -> "Consent":
+        """Return the consent of the site with these settings. Blocking. Raises RunDirectoryError."""
+        called = validator_addresses(config.validator) if config.validator else []
+        return cls(folder, "".join(each.secret for each in called), needs_protection=config.privacy.is_on)
+
+    @property
+    def run_id(self) -> str:
+        """The run to which the site has agreed; empty before its first order."""
+        return self._stored.run_id if self._stored else ""
+
     def check_caller(self, caller: str, *, is_readable: bool) -> None:
         """Raise Refused for another validator than the agreed one, and for a connection that others could read."""
         if is_readable:
@@ -121,19 +132,28 @@ class Consent:
         return Refused(Reason.UNKNOWN_CALLER, detail, public=PublicDetail.OTHER_RUN)
 
 
-def check_terms(run: RunTerms, config: MinerConfig) -> None:
-    """Raise Refused unless a site with this `config` works under the terms of a `run`. No row has a part in that."""
+def lacking_code(run: RunTerms) -> UsageError:
+    """Return the error with which a site ends that has shown the terms, if nobody has agreed to them."""
+    return UsageError(
+        f"nobody at a terminal has agreed to these terms, so this site has sent nothing of its data; to agree, add "
+        f"--terms.code {run.code}"
+    )
+
+
+def check_terms(run: RunTerms, config: MinerConfig, *, has_persons: bool) -> None:
+    """Raise Refused unless a site with this `config` works under the terms of a `run`. No record has a part in that.
+
+    `has_persons`: whether the site's owner has named persons as its units.
+    """
     is_protected = run.manifest.is_protected
     if is_protected != (run.terms.epsilon is not None) or (is_protected and not run.model.lora):
         raise Refused(Reason.BAD_MESSAGE, "the run's terms do not fit its manifest or its model")
     if config.privacy.is_on and not is_protected:
         raise Refused(Reason.UNSUPPORTED_STRATEGY, PublicDetail.PROTECTS_ROWS, public=PublicDetail.PROTECTS_ROWS)
-    if is_protected and not keeps_rows_apart(run.model):
-        raise Refused(Reason.BAD_MESSAGE, "a site cannot protect its rows in a model of this type")
     if is_protected and (part := unknown_part(run.tokenizer)):
         detail = f"the model's tokeniser could tell a word by its time, because of {part}; the host must choose another"
         raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.TERMS_REFUSED)
-    if run.terms.persons and not config.data.person_column:
+    if run.terms.persons and not has_persons:
         detail = (
             "the host demands that persons are protected; name the column with their ids by --data.person, "
             "or if there is none, check that this is the right file"

@@ -2,43 +2,49 @@
 
 import dataclasses
 import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
 import numpy as np
-import torch
 
 from fedgpt2.batch import Batch
 from fedgpt2.config import DataSource, MinerConfig
-from fedgpt2.config.data import NO_PERSON
 from fedgpt2.data.dataset import DataSet, Received
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing.best_fit import SequenceLengths
-from fedgpt2.data.sites.own_data import needed_lengths, note_rows, open_own, read_epoch, report_on, size_of
-from fedgpt2.data.sites.protected_rows import Units, read_units
-from fedgpt2.data.sites.terms import RunTerms, conform, counted
-from fedgpt2.errors import CorpusError, Reason, Refused, SetupError, UsageError
+from fedgpt2.data.sites.own_data import (
+    documents_of,
+    needed_lengths,
+    note_rows,
+    open_own,
+    read_epoch,
+    report_on,
+    size_of,
+)
+from fedgpt2.data.sites.record_rows import UNIT_TOKENS
+from fedgpt2.data.sites.sealed_set import PERSON
+from fedgpt2.data.sites.terms import RunTerms, conform
+from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
 from fedgpt2.miner.corpus import within_vocabulary
-from fedgpt2.miner.site.consent import Consent, check_terms
-from fedgpt2.miner.site.privacy_account import Account, account_file, statement
+from fedgpt2.miner.site.consent import Consent, check_terms, lacking_code
+from fedgpt2.miner.site.data_sets import open_account
 from fedgpt2.miner.site.protected import ProtectedRun
-from fedgpt2.miner.site.terms_review import Review, members_line, terms_lines
+from fedgpt2.miner.site.sealing import Sealing
+from fedgpt2.miner.site.terms_review import counted, members_line, terms_lines
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.max_seq_len import longest_on
+from fedgpt2.model.network import Network
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import Tokenizer
 from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import SiteRequest, Size, Terms, site_request
-from fedgpt2.reporting.observe.formatting import many
-from fedgpt2.training.privacy.accounting import cost_of
 from fedgpt2.training.privacy.clipping import Clipper
-from fedgpt2.training.privacy.decoys import pause_after_tokenising
+from fedgpt2.training.privacy.pass_sizes import row_precision
 
 _NO_SEQUENCES = Batch(np.empty((0, 2), np.int64))
 
@@ -72,18 +78,43 @@ class _Reading:
 class SiteFiles:
     """Reads a site's files for its run, in place of `RecentData`. It raises Refused, whose text stays at home."""
 
-    def __init__(self, config: MinerConfig, consent: Consent, folder: Path, say: Callable[[str], None]) -> None:
-        """`config`: names the site's data and its budget. `folder`: the miner's. `say` prints a line at home."""
+    def __init__(
+        self,
+        config: MinerConfig,
+        consent: Consent,
+        folder: Path,
+        say: Callable[[str], None],
+        *,
+        is_host: bool = False,
+        silence: Callable[[], AbstractContextManager[object]] = nullcontext,
+    ) -> None:
+        """`config`: names the site's data and its budget. `folder`: the miner's. `say` prints a line at home.
+
+        `is_host`: whether its owner has set the terms. `silence`: see `Clock`.
+        """
         self._settings = config
         self._config = config.own_data or config.data
         self._consent = consent
         self._folder = folder
         self._say = say
+        self._has_agreed = is_host or bool(config.terms.code)
+        self._silence = silence
         self._terms: RunTerms | None = None  # that were last taken
-        self._account: Account | None = None
         self._protected: ProtectedRun | None = None
         self._reading: _Reading | None = None
+        self._opened = ExitStack()
         self._lock = threading.Lock()
+
+    @cached_property
+    def sealing(self) -> Sealing:
+        """The data as a protected run reads it. Raises as `Sealing` does."""
+        with ExitStack() as opened:
+            account = opened.enter_context(open_account())
+            privacy = self._settings.privacy
+            sealing = Sealing(account, self._config, privacy, self._folder, self._consent.run_id, is_trial=False)
+            opened.callback(sealing.close)
+            self._opened.push(opened.pop_all())
+        return sealing
 
     @property
     def has_questions(self) -> bool:
@@ -96,7 +127,7 @@ class SiteFiles:
     def holds_out(self) -> bool:
         """Whether the run has had rows held out."""
         if self._protected:
-            return bool(self._protected.review.usable(held_out=True))
+            return self._protected.holds_out
         return bool(self._counted and self._counted.held_out)
 
     @property
@@ -107,11 +138,19 @@ class SiteFiles:
     def check(
         self, order: Order, manifest: bytes, *, tokenizer: memoryview | None = None, offered: bool = False
     ) -> bool:
-        """Take the `manifest` and `tokenizer` of an order, and show its terms; return True: the site has the data."""
+        """Take the `manifest` and `tokenizer` of an order, and show its terms; return True: the site has the data.
+
+        Also raises UsageError, which ends the site, if its owner has agreed to no terms.
+        """
         del offered
+        run = _parse(manifest, order)
+        if not self._has_agreed:
+            with self._using():
+                proposed = RunTerms(order.model, run, _terms_of(order), tokenizer_of(run, tokenizer))
+            self._show(proposed, order.run_id)
+            raise lacking_code(proposed)
         with self._using():
             key = self._consent.bind(order)
-            run = _parse(manifest, order)
             reading = self._reading
             if reading is None or reading.manifest != run:
                 reading = _Reading(self._config, run, tokenizer_of(run, tokenizer), key, self._say)
@@ -123,41 +162,23 @@ class SiteFiles:
             self._reading = reading
         return True
 
-    def protected(self, order: Order, device: torch.device) -> ProtectedRun:
-        """Return the site's part in the protected run of `order`, which computes on `device`. Call `check` first.
-
-        Also raises SetupError if the run has begun with other rows.
-        """
+    def protected(self, order: Order, model: Network) -> ProtectedRun:
+        """Return the site's part in the protected run of `order`. Call `check` first. Also raises RuntimeError."""
         with self._using():
             if self._protected is None:
-                self._protected = self._joined(order, self._checked_terms(), device)
+                run = self._checked_terms()
+                name = order.run_id + order.sender + order.receiver
+                record, own = self.sealing.record(name, run.digest, run.terms.epsilon or 0.0)
+                self._say(f"budget: {self.sealing.statement()}")
+                longest = min(run.manifest.seq_len, longest_on(order.model, str(model.device)), UNIT_TOKENS)
+                clipper = Clipper(model, row_precision(model.device, self._settings.gradient.precision), longest)
+                self._protected = ProtectedRun(run, own, record, clipper, self._silence, self._say)
+                self._opened.callback(self._protected.close)
             return self._protected
 
-    def _joined(self, order: Order, run: RunTerms, device: torch.device) -> ProtectedRun:
-        privacy = self._settings.privacy
-        self._account = self._account or Account(account_file(), cost_of(privacy.limit), self.units.all)
-        record = self._account.record(self._folder, order.run_id + order.sender + order.receiver, run.digest)
-        units = record.as_begun(self.units)
-        gone, members = record.missing(units.training)
-        if 2 * gone > members:
-            raise SetupError(
-                f"{self._config.source}: {gone:,} of the {many(members, units.noun)} with which this site began the "
-                "run are gone or read otherwise, so it has paid nothing more; restore the files and the flags "
-                "--data.column and --data.person, or begin a new run"
-            )
-        seq_len = min(run.manifest.seq_len, longest_on(order.model, str(device)))
-        review = Review.of(units, run, seq_len)
-        time.sleep(pause_after_tokenising(row.bulk for rows in review.rows.values() for row in rows))
-        budget = statement(units, privacy, in_run=record.is_under_way())
-        for subject, line in [*review.lines(), ("budget", budget)]:
-            self._say(f"{subject}: {line}")
-        clipper = Clipper.on(device, self._settings.gradient.precision)
-        return ProtectedRun(run.terms, review, seq_len, record, clipper, self._say)
-
-    @cached_property
-    def units(self) -> Units:
-        """The rows as a protected run reads them. Raises CorpusError or UsageError."""
-        return read_units(self._config)
+    def _show(self, run: RunTerms, run_id: str) -> None:
+        for line in terms_lines(run, f"the terms of run {run_id[:8]}:"):
+            self._say(line)
 
     def _take_terms(self, run: RunTerms, run_id: str) -> None:
         """Show terms that are new. Raises Refused if the site does not work under them."""
@@ -166,9 +187,11 @@ class SiteFiles:
             if known and (known.manifest.is_protected or run.manifest.is_protected):
                 detail = "the host has changed the terms; to see the new ones, start this command again"
                 raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.TERMS_REFUSED)
-            for line in terms_lines(run, f"the terms of run {run_id[:8]}:"):
-                self._say(line)
-            check_terms(run, self._settings)
+            self._show(run, run_id)
+            own = self.sealing.present if run.manifest.is_protected else None
+            check_terms(
+                run, self._settings, has_persons=own.sealed.noun == PERSON if own else run.manifest.is_protected
+            )
             if not run.manifest.is_protected:
                 self._check_followed(run.terms)
         elif dict(known.terms.members).keys() != dict(run.terms.members).keys():
@@ -179,9 +202,8 @@ class SiteFiles:
         """Raise Refused unless unprotected rows have the system message and the answers of the `terms`."""
         if not (terms.system or terms.answers):
             return
-        units = read_units(dataclasses.replace(self._config, person=NO_PERSON))
-        chats = [row.content for unit in units.all for row in unit.rows if isinstance(row.content, Chat)]
-        if found := counted((chat, what) for chat in chats for what in conform(chat, terms)[1]):
+        chats = (each for each in documents_of(self._config) if isinstance(each, Chat))
+        if found := counted((chat.place, what) for chat in chats for what in conform(chat, terms)[1]):
             detail = f"{found[min(found)]}; mend them, and start this command again"
             raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.BREAKS_TERMS)
 
@@ -218,11 +240,10 @@ class SiteFiles:
         """Stop all reading in the background, close the account, and say what the rows have spent."""
         if self._reading:
             self._reading.close()
-        in_run = self._protected is not None and self._protected.record.is_under_way()
-        if self._account:
-            self._account.close()
-        if "units" in vars(self):
-            self._say(statement(self.units, self._settings.privacy, in_run=in_run))
+        spent = self.sealing.statement() if "sealing" in vars(self) else ""
+        self._opened.close()
+        if spent:
+            self._say(spent)
 
     def _checked(self) -> _Reading:
         if self._reading is None:

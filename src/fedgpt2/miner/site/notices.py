@@ -9,7 +9,7 @@ from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.formatting import loss
 from fedgpt2.terminal import shell_command
 
-_READING = (*OF_COLUMNS, "format", "encoding", "sheet", "roles", "held_out", "revision", "person")
+_READING = (*OF_COLUMNS, "format", "encoding", "sheet", "roles", "held_out", "revision", "person", "record")
 
 
 def first_lines(data: DataSource, privacy: Privacy, log: Path) -> list[str]:

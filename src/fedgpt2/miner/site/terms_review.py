@@ -1,24 +1,27 @@
-"""Show a site's owner the terms of a run, and how their rows are read under them. Nothing of it is ever sent."""
+"""Show a site's owner the terms of a run, and how their records are read under them. Nothing of it is ever sent."""
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 
 from fedgpt2.config.privacy import DELTA
-from fedgpt2.data.formats.open_file import Document
-from fedgpt2.data.sites.protected_rows import Unit, Units
-from fedgpt2.data.sites.terms import NO_LISTED, UNLISTED, Prepared, RunTerms, counted, prepare
+from fedgpt2.data.packing.examples import Example
+from fedgpt2.data.sites.record_rows import TOO_MANY, Fitted, RowMaker
+from fedgpt2.data.sites.sealed_set import PERSON, Unit
+from fedgpt2.data.sites.terms import NO_LISTED, UNLISTED, RunTerms
 from fedgpt2.errors import printable
+from fedgpt2.miner.site.sealing import OwnSet
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.observe.formatting import count, many
 from fedgpt2.terminal import escaped
 
+QUOTING = ("answers", "example")
 _MOST_ANSWERS = 200  # that are counted; more are no labels
 _FEW_UNITS = 20  # which the noise of the count hides
 _EXAMPLES = 2
 _EXCERPT = 120  # characters of each message of an example
-_MANY_MERGED = 0.1  # of the rows
 
 
 def terms_lines(run: RunTerms, heading: str) -> list[str]:
@@ -35,7 +38,7 @@ def terms_lines(run: RunTerms, heading: str) -> list[str]:
     rendering = f"template {template.digest()[:8]}" if template and not template.built_in else "the plain chat template"
     protection = "none, so the host can read your rows"
     if terms.epsilon is not None:
-        unit = "person, as the host demands" if terms.persons else "row, or for each person with --data.person"
+        unit = "person, as the host demands" if terms.persons else "record, or for each person with --data.person"
         protection = f"ε = {terms.epsilon:g} and δ = {DELTA:g} for each {unit}"
     parts = {
         "task": escaped(terms.task),
@@ -77,80 +80,91 @@ def _listed(texts: Sequence[str]) -> str:
 class Review:
     """A site's units as one run reads them."""
 
-    units: Units
-    rows: Mapping[bytes, Sequence[Prepared]]  # by the key of their unit
+    own: OwnSet
+    fitted: Mapping[bytes, Sequence[Fitted]]  # by the key of their unit
 
     @classmethod
-    def of(cls, units: Units, run: RunTerms, seq_len: int) -> "Review":
-        """Render and tokenise all rows, in at most `seq_len` tokens. Blocking. Raises ChatTemplateError."""
-        whole = prepare([row for unit in units.all for row in unit.rows], run.manifest, run.tokenizer, run.terms)
-        rows = (each.fitted(seq_len, run.model.vocab_size) for each in whole)
-        return cls(units, {unit.key: [next(rows) for _ in unit.rows] for unit in units.all})
+    def of(cls, own: OwnSet, run: RunTerms, seq_len: int) -> "Review":
+        """Render and tokenise all records, in rows of at most `seq_len` tokens. Blocking. Raises ChatTemplateError."""
+        maker = RowMaker(run.manifest, run.tokenizer, run.terms, seq_len=seq_len, vocab_size=run.model.vocab_size)
+        with closing(maker):
+            return cls(own, {unit.key: maker.of_unit(unit.records) for unit in own.sealed.units})
+
+    @property
+    def noun(self) -> str:
+        """What a unit is called."""
+        return self.own.sealed.noun
+
+    def rows_of(self, unit: Unit) -> list[Example]:
+        """Return the rows of all records of a unit."""
+        return [row for each in self.fitted.get(unit.key, ()) for row in each.rows]
 
     def usable(self, *, held_out: bool = False) -> list[Unit]:
         """Return the units of one side that have a row to learn."""
-        side = (unit for unit in self.units.all if unit.is_held_out is held_out)
-        return [unit for unit in side if any(not row.left_out for row in self.rows[unit.key])]
+        return [unit for unit in self.own.sealed.side(held_out=held_out) if self.rows_of(unit)]
 
     def misfit(self) -> str:
-        """Say why a run would be of no use for most rows; empty if it would be."""
-        rows = self._all()
-        causes = Counter(row.left_out or NO_LISTED for row in rows if row.left_out or NO_LISTED in row.remarks)
-        if 2 * causes.total() > len(rows):
+        """Say why a run would be of no use for most records; empty if it would be."""
+        records = self._all()
+        causes = Counter(each.left_out or NO_LISTED for each in records if each.left_out or NO_LISTED in each.remarks)
+        del causes[TOO_MANY]
+        if 2 * causes.total() > len(records):
             cause, number = causes.most_common(1)[0]
-            found = f"{number:,} of your {many(len(rows), 'row')} {escaped(cause)}"
-        elif 2 * len(self.units.all) < len(rows) and not self.units.are_persons and len(self.units.all) < _FEW_UNITS:
-            found = f"your {len(rows):,} rows have only {many(len(self.units.all), 'different question')}"
-        else:
-            return ""
-        return f"{found}; check that this is the right file, and name its columns with --data.column QUESTION,ANSWER"
+            return (
+                f"{number:,} of your {many(len(records), 'record')} {escaped(cause)}; check that this is the right "
+                "file, and name its columns with --data.column QUESTION,ANSWER"
+            )
+        has_text = any(isinstance(each.content, str) for each in records)
+        if has_text and self.noun == "record" and len(records) < _FEW_UNITS:
+            return (
+                f"it has only {many(len(records), 'record')}, which the noise would drown; a text file is one record, "
+                "unless --data.record line or --data.record paragraph says that each of these is about somebody else"
+            )
+        return ""
 
     def counts(self) -> str:
         """Say how many units train, and how many are held out."""
         training = self.usable()
-        held_out = len(self.usable(held_out=True))
-        if not self.units.are_persons:
-            return f"{many(len(training), 'different row')} can train, and {held_out:,} are held out"
-        sizes = [sum(not row.left_out for row in self.rows[unit.key]) for unit in training]
-        each = f" with {sum(sizes):,} rows (up to {max(sizes):,} each)" if sizes else ""
-        return f"{many(len(training), 'person')}{each} can train, and {held_out:,} are held out"
+        sizes = [sum(bool(each.rows) for each in self.fitted[unit.key]) for unit in training]
+        each = f" with {sum(sizes):,} records (up to {max(sizes):,} each)" if sizes and self.noun == PERSON else ""
+        return f"{many(len(training), self.noun)}{each} can train, and {len(self.usable(held_out=True)):,} are held out"
 
     def lines(self) -> list[tuple[str, str]]:
-        """Return all that the owner should know, each line with its subject."""
-        rows = self._all()
-        of_files = self.units.account.lines()
-        left_out = counted((row.content, row.left_out) for row in rows if row.left_out)
-        remarks = counted((row.content, remark) for row in rows if not row.left_out for remark in row.remarks)
-        shown = [row for row in rows if not row.left_out] or rows
+        """Return all that the owner should know, each line with its subject. Those of `QUOTING` quote records."""
+        records = self._all()
+        of_files = self.own.report.lines()
+        left_out = counted((each.place, each.left_out) for each in records if each.left_out)
+        remarks = counted((each.place, remark) for each in records if each.rows for remark in each.remarks)
+        shown = [each for each in records if each.rows] or records
+        texts = [("answers", _answers(records)), *(("example", _example(each.content)) for each in shown[:_EXAMPLES])]
         lines = [
             *((subject, of_files.get(subject, "")) for subject in ("format", "unread", "changed")),
-            ("rows", self.counts()),
-            ("merged", self._merged()),
-            ("answers", _answers(rows)),
-            *(("example", _example(row.content)) for row in shown[:_EXAMPLES]),
+            ("units", self.counts()),
+            *texts,
             *(("left out", line) for line in left_out.values()),
             *(("note", line) for line in remarks.values()),
         ]
         return [(subject, escaped(line)) for subject, line in lines if line]
 
-    def _all(self) -> list[Prepared]:
-        return [row for rows in self.rows.values() for row in rows]
-
-    def _merged(self) -> str:
-        if self.units.are_persons:
-            return ""
-        shared = [len(unit.rows) for unit in self.units.all if len(unit.rows) > 1]
-        if sum(shared) - len(shared) <= _MANY_MERGED * len(self._all()):
-            return ""
-        return (
-            f"{sum(shared):,} of your rows share {many(len(shared), 'question')}; all rows with one question are "
-            "clipped together, and count as one"
-        )
+    def _all(self) -> list[Fitted]:
+        return [each for records in self.fitted.values() for each in records]
 
 
-def _answers(rows: Sequence[Prepared]) -> str:
+def counted(findings: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Return a sentence for each kind of finding at some places, such as "3 of your records (such as line 7) …"."""
+    places: defaultdict[str, list[str]] = defaultdict(list)
+    for place, what in findings:
+        places[what].append(place)
+    firsts = {what: min(found, key=lambda each: (len(each), each)) for what, found in places.items()}
+    return {
+        what: f"{len(places[what]):,} of your records {f'(such as {first}) ' * bool(first)}{what}"
+        for what, first in firsts.items()
+    }
+
+
+def _answers(records: Sequence[Fitted]) -> str:
     """Count the last answers, if they are so few that they are labels."""
-    chats = [(row.content, row.left_out) for row in rows if isinstance(row.content, Chat)]
+    chats = [(each.content, each.left_out) for each in records if isinstance(each.content, Chat)]
     answers = Counter((chat.messages[-1].content[:40], left_out == UNLISTED) for chat, left_out in chats)
     if len(answers) > min(_MOST_ANSWERS, answers.total() / 2):
         return f"{len(answers):,} different ones"
@@ -159,7 +173,7 @@ def _answers(rows: Sequence[Prepared]) -> str:
     )
 
 
-def _example(content: Document) -> str:
+def _example(content: str | Chat) -> str:
     def excerpt(text: str) -> str:
         return repr(text if len(text) <= _EXCERPT else f"{text[:_EXCERPT]}…")
 

@@ -9,8 +9,7 @@ import dataclasses
 import json
 import re
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing
+from collections.abc import Callable, Mapping
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -36,6 +35,7 @@ _FORM = frozenset({
     "documents", "title", "text", "content", "date_string", "",
 })
 # fmt: on
+_FAILED = Failure("the template fails, or exceeds a limit")
 _MAX_COPIES = 8  # of a row's texts, on average
 _SPARE_BYTES = 1 << 16
 # All that a host's template can cause, also by an output on which our own code trips
@@ -72,26 +72,35 @@ _SPELLINGS = {
 }
 
 
-def transcribe_blind(template: ChatTemplate, chats: Iterable[Chat], system: str = "") -> Iterator[Result]:
-    """Yield what `transcribe` gives for each conversation. Raises ChatTemplateError if the template is invalid.
+class BlindTemplate:
+    """A template that renders each form once, in a process of its own, so that no conversation changes another."""
 
-    `system`: a system message that the template may see, because it is the host's own.
+    def __init__(self, template: ChatTemplate, system: str = "") -> None:
+        """Start that process. Raises ChatTemplateError if the template is invalid.
 
-    Each form is rendered once, in a process of its own, so that no conversation can change the text of another.
-    """
-    results: dict[bytes, Result] = {}
-    with closing(Worker.apart(template)) as worker:
-        for chat in chats:
-            try:
-                form = _Form(chat, system, template.source)
-                key = msgspec.json.encode(form.chat)
-                if key not in results:
-                    results[key] = Failure("the template fails, or exceeds a limit")  # unless the next line succeeds
-                    (results[key],) = transcribe(template, [form.chat], worker)
-                result = results[key]
-                yield form.filled(result) if isinstance(result, Transcript) else result
-            except _FAILURES:  # the rows' owner is told how many have failed
-                yield Failure("the template fails, or exceeds a limit")
+        `system`: a system message that the template may see, because it is the host's own.
+        """
+        self._template = template
+        self._system = system
+        self._worker = Worker.apart(template)
+        self._results: dict[bytes, Result] = {}
+
+    def transcribe(self, chat: Chat) -> Result:
+        """Return what `transcribe` gives for a conversation."""
+        try:
+            form = _Form(chat, self._system, self._template.source)
+            key = msgspec.json.encode(form.chat)
+            if key not in self._results:
+                self._results[key] = _FAILED  # unless the next line succeeds
+                (self._results[key],) = transcribe(self._template, [form.chat], self._worker)
+            result = self._results[key]
+            return form.filled(result) if isinstance(result, Transcript) else result
+        except _FAILURES:  # the rows' owner is told how many have failed
+            return _FAILED
+
+    def close(self) -> None:
+        """End the process."""
+        self._worker.close()
 
 
 class _Form:

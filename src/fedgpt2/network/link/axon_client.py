@@ -152,10 +152,13 @@ class AxonClient:
         """Send an order; the response names the blobs that the miner lacks. Sending it again is harmless."""
         return decode(await self._request("POST", "/v1/work", encode(order)), Accepted)
 
-    async def wait(self, work_id: str, seconds: float) -> WorkStatus:
-        """Ask for the state of an order; the miner responds when it is done, after at most `seconds`."""
+    async def wait(self, work_id: str, seconds: float, silence: float = 0.0) -> WorkStatus:
+        """Ask for the state of an order; the miner responds when it is done, after at most `seconds`.
+
+        `silence`: the further seconds that the miner may take.
+        """
         target = f"/v1/work/{_hex64(work_id)}?wait={max(0, round(seconds))}"
-        return decode(await self._request("GET", target, seconds=seconds), WorkStatus)
+        return decode(await self._request("GET", target, seconds=seconds + silence), WorkStatus)
 
     async def cancel(self, work_id: str) -> None:
         """Tell the miner to stop work on an order."""

@@ -18,7 +18,7 @@ import asyncio
 import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from itertools import chain, repeat
 from typing import TypeVar
@@ -35,6 +35,7 @@ from fedgpt2.network.link.liveness import Liveness
 from fedgpt2.network.link.mirror import Mirror
 from fedgpt2.network.link.shared_memory.client import SharedClient
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Accepted, BlobRef, Envelope, Lack, Order
+from fedgpt2.protocol.sites import SILENT_SECONDS, may_be_silent
 from fedgpt2.training.algorithms import algorithm_of_order
 from fedgpt2.types import Digest, WorkId
 
@@ -310,7 +311,10 @@ class _Exchange:
     async def _poll(self) -> Envelope | None:
         """Return the miner's signed answer, or None if it has none yet."""
         began = time.monotonic()
-        status = await self._client.wait(self._receiver.issued.work_id, self._liveness.heartbeat)
+        issued = self._receiver.issued
+        silence = SILENT_SECONDS * may_be_silent(issued.order)
+        with self._liveness.paused() if silence else nullcontext():
+            status = await self._client.wait(issued.work_id, self._liveness.heartbeat, silence)
         if status.answer is None:
             self._advances += 1
             await asyncio.sleep(max(0.0, began + _POLL_INTERVAL - time.monotonic()))

@@ -43,7 +43,7 @@ class Liveness:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Count no silence in this context, in which the miner is asked nothing because it waits for an upload."""
+        """Count no silence in this context, in which the miner waits for an upload, or is a site at work."""
         self._paused = True
         try:
             yield

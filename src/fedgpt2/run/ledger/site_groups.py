@@ -63,7 +63,7 @@ class Group(Struct, frozen=True, kw_only=True):
 
     @property
     def unit(self) -> str:
-        """What the sites of a protected run protect: "person", "row", or both."""
+        """What the sites of a protected run protect: "person", "record", or both."""
         return " or ".join(sorted({site.size.unit for site in self.sites}))
 
 

@@ -2,6 +2,7 @@
 
 import sys
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -14,14 +15,14 @@ from fedgpt2.config.network import is_loopback
 from fedgpt2.config.site_restrictions import check_site
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.sites.own_data import exposure, read_own
-from fedgpt2.data.sites.protected_rows import Units, read_units
 from fedgpt2.data.sources import check_source, notices
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, needs_own_text
 from fedgpt2.miner.site.consent import site_wallet
-from fedgpt2.miner.site.terms_preview import Preview, fetch_offer, offer_lines, preview
+from fedgpt2.miner.site.sealing import OwnSet
+from fedgpt2.miner.site.terms_preview import Preview, check_data, fetch_offer, offer_lines, preview
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.initial_model import sized
 from fedgpt2.network.chain.neurons import BURNED, Neuron, own_neuron
@@ -63,12 +64,11 @@ async def _check(config: DoctorMinerSettings, processes: Processes | None, repor
         report.add("torchrun", processes.describe())
     await report.check("settings", off_loop(_settings, config), str)
     is_guest = isinstance(config, DoctorJoinSettings)
-    await _check_text(report, config, is_guest=is_guest)
-    wallet = config.wallet
     if is_guest and config.own_data:  # the key of `join`, since another one would use up the link
-        wallet = site_wallet(wallet, config.own_data.source)
+        config = replace(config, wallet=site_wallet(config.wallet, config.own_data.source))
+    await _check_text(report, config, is_guest=is_guest)
     alone = is_loopback(config.axon.host) and not config.validator and not config.chain.netuid
-    keypair = await check_wallet(report, wallet, create=alone or is_guest)
+    keypair = await check_wallet(report, config.wallet, create=alone or is_guest)
     if keypair:
         in_use = "is in use by another miner with this hotkey; choose another --wallet.hotkey"
         await check_folder(report, config.run.dir, keypair.ss58_address, in_use)
@@ -132,7 +132,7 @@ async def _look_up(chain: Chain, hotkey: Hotkey) -> Neuron:
 async def _check_text(report: Report, config: DoctorMinerSettings, *, is_guest: bool) -> None:
     if own := config.own_data:
         if config.privacy.is_on:
-            await report.check("text", off_loop(read_units, own), _describe_units)
+            await report.check("text", off_loop(check_data, config), _describe_units)
         else:
             await report.check("text", off_loop(_read_own, own, config.model.init), _describe_own)
         report.add("sites", exposure(config.privacy, config.data), Severity.NOTE)
@@ -177,23 +177,23 @@ def _describe_own(source: PageSource) -> str:
     return "; ".join(notices(source)) or _describe_text(source)
 
 
-def _describe_units(units: Units) -> str:
-    return f"{units.account.lines()['format']}; {many(len(units.all), units.noun)}"
+def _describe_units(own: OwnSet | None) -> str:
+    if own is None:
+        return "is not needed, since this site has answered all rounds of its run"
+    return f"{own.report.lines().get('format', 'sealed')}; {many(len(own.sealed.units), own.sealed.noun)}"
 
 
 async def _check_validators(report: Report, config: MinerConfig, signer: Signer) -> None:
     with suppress(UsageError):  # reported with the settings
         for address in validator_addresses(config.validator):
             if config.own_data:
-                await _check_terms(report, config, config.own_data, signer, address)
+                await _check_terms(report, config, signer, address)
             else:
                 await report.check("validator", _connect(signer, address), "{} accepts this miner".format)
 
 
-async def _check_terms(
-    report: Report, config: MinerConfig, own: DataSource, signer: Signer, host: ValidatorAddress
-) -> None:
-    """Show the terms of a run, and the site's rows `own` under them."""
+async def _check_terms(report: Report, config: MinerConfig, signer: Signer, host: ValidatorAddress) -> None:
+    """Show the terms of a run, and the site's records under them."""
     has_files = not any(each.check == "text" and each.severity is Severity.ERROR for each in report.findings)
     offered = await report.check("validator", fetch_offer(config, signer, host), lambda _: f"{host} accepts this miner")
     if offered is None:
@@ -201,7 +201,7 @@ async def _check_terms(
     offer, run = offered
     report.add("terms", _INDENT.join(offer_lines(offer, run)))
     if has_files:
-        shown = await report.check("rows", off_loop(preview, config, own, run), _describe_preview)
+        shown = await report.check("rows", off_loop(preview, config, run), _describe_preview)
         if shown and shown.misfit:
             report.add("rows", shown.misfit, Severity.ERROR)
 

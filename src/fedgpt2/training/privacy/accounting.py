@@ -2,8 +2,8 @@
 
 A mechanism whose noise is 1 / μ times its sensitivity is μ-GDP. Its *cost* is μ², and the costs of several mechanisms
 add up exactly (Dong, Roth and Su, "Gaussian Differential Privacy", 2019, https://arxiv.org/abs/1905.02383, corollary
-3.3). That also holds for each row by itself if later costs are chosen from earlier results (Koskela, Tobaben and
-Honkela, "Individual Privacy Accounting with Gaussian Differential Privacy", 2022, https://arxiv.org/abs/2209.15596).
+3.3). That also holds if later costs are chosen from earlier results (Smith and Thakurta, "Fully Adaptive Composition
+for Gaussian Differential Privacy", 2022, https://arxiv.org/abs/2210.17520).
 """
 
 import logging
@@ -12,7 +12,10 @@ from functools import cache
 
 from fedgpt2.config.privacy import DELTA
 
-COUNT_SHARE = 0.01  # of a run's cost, for the number of a site's rows; its gradients have the rest
+# of a run's cost
+COUNT_SHARE = 0.01
+SIZE_SHARE = 0.03  # for the sizes from which a site's deadlines follow
+STEP_SHARE = 1 - COUNT_SHARE - SIZE_SHARE
 
 
 @cache
@@ -42,9 +45,9 @@ def epsilon_of(cost: float) -> float:
     return math.inf if excess(700.0) > 0 else float(brentq(excess, 0.0, 700.0))
 
 
-def count_noise(epsilon: float) -> float:
-    """Return the standard deviation, in rows, of the count that a site declares in a run with this `epsilon`."""
-    return 1 / math.sqrt(COUNT_SHARE * cost_of(epsilon))
+def count_noise(cost: float) -> float:
+    """Return the standard deviation, in units, of the count that a site declares in a run with this `cost`."""
+    return 1 / math.sqrt(COUNT_SHARE * cost)
 
 
 def _delta(epsilon: float, mu: float) -> float:

@@ -20,7 +20,7 @@ from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing.examples import Example, padded
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sites.terms import usable_examples
+from fedgpt2.data.sites.record_rows import usable_examples
 from fedgpt2.errors import ChatTemplateError
 from fedgpt2.model.chat.messages import Chat, Message, SystemMessage
 from fedgpt2.model.chat.render import OTHER_TEMPLATE
@@ -29,7 +29,9 @@ from fedgpt2.model.device_batch import to_tokens
 from fedgpt2.model.lora.adapters import factor_names
 from fedgpt2.model.network import Network
 from fedgpt2.model.tokenizer.interface import Tokenizer
-from fedgpt2.training.privacy.clipping import Clipper
+from fedgpt2.training.privacy.clipping import squared_norms
+from fedgpt2.training.privacy.pass_sizes import full_rows
+from fedgpt2.training.privacy.row_gradients import row_gradients
 
 _ROWS = 128
 _MEASURED_ROWS = 32  # whose gradients decide the scales
@@ -58,7 +60,7 @@ def public_rows(run: Manifest, tokenizer: Tokenizer, vocab_size: int, system: st
     return rows
 
 
-def fit_first_factors(model: Network, rows: Sequence[Example], clipper: Clipper) -> None:
+def fit_first_factors(model: Network, rows: Sequence[Example], precision: str) -> None:
     """Change the adapters of `model` in place, but not what it computes. `rows`: see `public_rows`.
 
     Adapters that have been trained keep the directions of their first factors.
@@ -66,16 +68,25 @@ def fit_first_factors(model: Network, rows: Sequence[Example], clipper: Clipper)
     views = model.weights.views
     factors = [factor_names(matrix) for matrix in model.shape.without_lora().spec().names("matrix")]
     untrained = [a for a, b in factors if not views[b].any()]
-    for name, inputs in _inputs(model, untrained, rows, clipper.precision).items():
+    for name, inputs in _inputs(model, untrained, rows, precision).items():
         directions, shrinking = _main_directions(inputs.float())
         first = views[name].cpu()
         views[name].copy_(first - (first @ directions * shrinking) @ directions.T)
 
-    shares = clipper.mean_squares(model, rows[:_MEASURED_ROWS]) * len(factors)
+    shares = _mean_squares(model, rows[:_MEASURED_ROWS], precision) * len(factors)
     for (a, b), share in zip(factors, shares.tolist(), strict=True):
         if 0 < share < torch.inf:
             views[a].div_(share**0.5)
             views[b].mul_(share**0.5)
+
+
+def _mean_squares(model: Network, rows: Sequence[Example], precision: str) -> Float[Tensor, " tensors"]:
+    """Return the mean squared norm of a row's gradient for each of `second_factors`."""
+    length = max(map(len, rows)) - 1
+    size, recomputing = model.fit(length, full_rows(length, model))
+    batches = (padded(rows[first : first + size], length) for first in range(0, len(rows), size))
+    squares = [squared_norms(row_gradients(model, batch, precision, recomputing=recomputing)) for batch in batches]
+    return torch.cat(squares).mean(0).cpu()
 
 
 @torch.no_grad()

@@ -3,11 +3,9 @@
 The host chooses the weights, so nothing here may trust them:
 
     tokens whose gradients cancel   each row's gradient is formed and measured as it is added, never estimated
-    an overflow                     that row counts as zero; rows share no sequence, so it reaches no other
-    an error on one row             the others of its pass are computed again, and no error leaves the site
-    a strange architecture          it could carry values from row to row, so only `keeps_rows_apart` are computed
+    an overflow or an error         that unit counts as zero, and the others of its pass are computed again
+    a strange architecture          it could carry values from row to row, so each row gets a pass of its own
     amplified rounding              a row is padded by its own length, and `RowsApart` fixes its bits for all passes
-    slow numbers on one word        subnormal numbers are zero, and a row that overflows is added as zeros
 
 Letters in shapes: b rows of t tokens, o outputs of a layer, r the rank.
 """
@@ -15,11 +13,9 @@ Letters in shapes: b rows of t tokens, o outputs of a layer, r the rank.
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import partial
 from typing import NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -28,52 +24,163 @@ import torch
 from jaxtyping import Float, Float64
 from torch import Tensor
 
-from fedgpt2.batch import Batch, mean_over_targets
 from fedgpt2.data.packing.examples import Example, padded
-from fedgpt2.model.device.failures import check_alive
-from fedgpt2.model.device.memory import held_memory, release_after, usable_memory
-from fedgpt2.model.device.precision import gradient_precision
-from fedgpt2.model.device_batch import upload
-from fedgpt2.model.families.known.options import FAMILIES
-from fedgpt2.model.loss import mean_loss
+from fedgpt2.errors import Refused
+from fedgpt2.model.device.failures import check_alive, first_line
+from fedgpt2.model.device.memory import release_after
 from fedgpt2.model.network import Network
 from fedgpt2.model.output_head import Check
-from fedgpt2.training.privacy.row_gradients import ReplayedRows, joined, row_gradients, second_factors
-from fedgpt2.types import ModelShape
+from fedgpt2.training.privacy.pass_sizes import can_replay, full_rows, padded_length, padded_rows
+from fedgpt2.training.privacy.row_gradients import ReplayedRows, joined, may_share, row_gradients, second_factors
 
 # A longer gradient is scaled to the norm 1, so rows that the model knows well still outweigh the noise
 # ("Automatic Clipping", 2022, https://arxiv.org/abs/2206.07136). At the start, a row of public text has about 1.
 SMALLEST_NORM = 0.01
+OVERFLOW = "the gradient overflows"
 _MARGIN = 1 - 1e-4  # for the rounding of a row's norm in fp32
 _MAX_NORM = 1e18  # a longer gradient counts as an overflow, because its scale would lose digits in fp32
-_PASS_TOKENS = {"cpu": 512}
-_GPU_TOKENS = 2048
-_LEAST_GPU_LENGTH = 32
-_MEMORY_PART = 2  # graphs keep their activations for good, so these may take only this part of the free memory
-_PARTS = 6  # the last pass of a length may have so many different sizes, whose kernels are tried once each
-_MAX_VALUES = 1 << 29  # of the gradients of one pass
-_MAX_HELD = 1 << 27  # values of the units with several rows, whose sums are held until they are whole
+_HELD_VALUES = 1 << 27  # of the units with several rows, whose sums are held until they are whole
+_HELD_UNITS = 256
 _LOGGER = logging.getLogger(__name__)
-_FAILURES = (MemoryError, RuntimeError, ArithmeticError, AssertionError, LookupError, TypeError, ValueError)
 
 T = TypeVar("T")
-_Take = Callable[[Sequence[int], Sequence[Tensor]], None]
+_Take = Callable[[Sequence[int], Sequence[Tensor]], None]  # the numbers of units, and a gradient for each
 
 
 class ClippedSum(NamedTuple):
     """The sum over some units."""
 
     tensors: dict[str, Float64[Tensor, "o r"]]  # on the CPU, by the names of `second_factors`
-    failed: int  # units that count as zero, because they have overflowed or do not fit into the memory
+    faults: list[str]  # the cause for each unit that counts as zero
 
 
-def keeps_rows_apart(shape: ModelShape) -> bool:
-    """Whether models of this type are known to compute each row by itself, with any options and weights.
+class Clipper:
+    """Computes the clipped gradients of one model on one device."""
 
-    Trained tokens rule that out, because their logits are a product of all targets of a pass.
+    def __init__(self, model: Network, precision: str, longest: int) -> None:
+        """Fix the passes for rows of up to `longest` tokens now, so that no row can change them. Raises RuntimeError.
+
+        `precision`: bf16 or fp32.
+        """
+        self.precision = precision
+        self.longest = longest
+        self._shapes = {name: model.weights.schema[name] for name in second_factors(model.shape)}
+        self._sizes = [math.prod(shape) for shape in self._shapes.values()]
+        held = max(1, min(_HELD_UNITS, _HELD_VALUES // sum(self._sizes)))
+        self._held = torch.empty(held, sum(self._sizes), device=model.device)
+        self._replayed: WeakKeyDictionary[Network, ReplayedRows] = WeakKeyDictionary()
+        # The mode belongs to a thread, and OpenMP's workers inherit it only when their thread first starts them.
+        self._flushing = ThreadPoolExecutor(1, "rows", initializer=torch.set_flush_denormal, initargs=(True,))
+        lengths = sorted({padded_length(tokens, model) for tokens in range(longest + 1)})
+        self._passes = self.flushing(model, lambda: {length: self._fit(model, length) for length in lengths})
+
+    def sum(self, model: Network, units: Sequence[Sequence[Example]], check: Check) -> ClippedSum:
+        """Add up the gradients of `units` of rows, each with a norm of at most 1. Raises what `check` does."""
+        total = torch.zeros(sum(self._sizes) + 1, dtype=torch.float64, device=_sums_device(model.device))
+        singles = [(number, rows[0]) for number, rows in enumerate(units) if len(rows) == 1]
+        others = [rows for rows in units if len(rows) > 1]
+
+        def add(numbers: Sequence[int], gradients: Sequence[Tensor]) -> None:
+            total.add_(_clipped_sum(gradients, len(numbers)))  # at once, or an error could let a unit count twice
+
+        def add_all() -> list[str]:
+            faults = list(self._each_pass(model, singles, add, check).values())
+            for some in _batches(others, len(self._held)):
+                faults += self._each_unit(model, some, add, check).values()
+            return faults
+
+        faults = self.flushing(model, add_all)
+        *parts, overflows = torch.split(total.cpu(), [*self._sizes, 1])
+        tensors = {name: part.view(shape) for (name, shape), part in zip(self._shapes.items(), parts, strict=True)}
+        return ClippedSum(tensors, faults + [OVERFLOW] * int(overflows))
+
+    def flushing(self, model: Network, work: Callable[[], T]) -> T:
+        """Return what `work` does. A CPU takes subnormal numbers for zero, since some are a hundred times as slow."""
+        return self._flushing.submit(work).result() if model.device.type == "cpu" else work()
+
+    def _each_unit(
+        self, model: Network, units: Sequence[Sequence[Example]], take: _Take, check: Check
+    ) -> dict[int, str]:
+        """Give `take` the sum of each unit's gradients, whose order no other unit changes; return the faults."""
+        sums = self._held[: len(units)].zero_()
+
+        def gather(numbers: Sequence[int], gradients: Sequence[Tensor]) -> None:
+            for number, row in zip(numbers, joined(gradients), strict=False):
+                sums[number].add_(row)
+
+        def hand_over(numbers: Sequence[int]) -> None:
+            parts = torch.split(sums[numbers[0] : numbers[-1] + 1], self._sizes, 1)
+            take(numbers, [part.view(-1, *shape) for part, shape in zip(parts, self._shapes.values(), strict=True)])
+
+        rows = [(number, row) for number, own in enumerate(units) for row in own]
+        faults = self._each_pass(model, rows, gather, check)
+        for number in faults:
+            sums[number].zero_()
+        return faults | dict(failing(hand_over, range(len(units)), model.device))
+
+    def _each_pass(
+        self, model: Network, rows: Iterable[tuple[int, Example]], take: _Take, check: Check
+    ) -> dict[int, str]:
+        """Give `take` the gradients of the `rows` pass by pass; return the faults by the numbers of their units."""
+
+        def compute(length: int, some: Sequence[tuple[int, Example]]) -> None:
+            full, recomputing = self._passes[length]
+            batch = padded([row for _, row in some], length, padded_rows(len(some), full, model.device))
+            if (replayed := self._replayed.get(model)) and length in replayed:
+                gradients = replayed.gradients(model, batch, check)
+            else:
+                gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
+            take([number for number, _ in some], gradients)
+
+        by_length = defaultdict(list)
+        for number, row in rows:
+            by_length[padded_length(len(row) - 1, model)].append((number, row))
+        faults: dict[int, str] = {}
+        for length, members in sorted(by_length.items()):
+            for some in _batches(members, self._passes[length][0]):
+                faults |= {
+                    number: cause for (number, _), cause in failing(partial(compute, length), some, model.device)
+                }
+        return faults
+
+    def _fit(self, model: Network, length: int) -> tuple[int, bool]:
+        """Return the rows of each pass with this `length`, and whether its activations are recomputed."""
+        full, recomputing = model.fit(length, full_rows(length, model) if may_share(model.shape) else 1)
+        if full == 1:
+            return full, recomputing
+        size = padded_rows(1, full, model.device), length + 1
+        tokens = np.random.default_rng(0).integers(model.shape.vocab_size, size=size, dtype=np.uint32)
+        batch = padded([Example(each, np.arange(length + 1) == length) for each in tokens], length)
+        try:
+            gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full)
+            if not recomputing and model not in self._replayed and can_replay(model):
+                self._replayed[model] = ReplayedRows(model, self.precision)
+            if not recomputing and model in self._replayed:
+                self._replayed[model].add(model, batch, gradients)
+        except RuntimeError as error:  # NotApart, or a kernel that takes no part of a batch
+            _LOGGER.info("rows of %d tokens are computed one at a time: %s", length, error)
+            full = 1
+        return full, recomputing
+
+
+def failing(work: Callable[[Sequence[T]], object], items: Sequence[T], device: torch.device) -> list[tuple[T, str]]:
+    """Do `work` on all `items` together, or if that fails on each alone; return those that fail, with their causes.
+
+    No error is raised, since the host would learn that some unit has caused it; except a cancellation, and DeviceError.
     """
-    is_known = not shape.architecture or shape.architecture in FAMILIES
-    return is_known and not (shape.lora and shape.lora.tokens)
+    try:
+        work(items)
+    except Refused:
+        raise
+    except Exception as error:
+        check_alive(device)
+        release_after(error, device)
+        cause = f"{type(error).__name__}: {first_line(error)}"
+    else:
+        return []
+    if len(items) == 1:
+        return [(items[0], cause)]
+    return [fault for item in items for fault in failing(work, [item], device)]
 
 
 def squared_norms(gradients: Sequence[Float[Tensor, "b o r"]]) -> Float64[Tensor, "b tensors"]:
@@ -90,253 +197,34 @@ def _squared_norms(gradient: Float[Tensor, "b o r"]) -> Float64[Tensor, " b"]:
     return lines.cpu().double().square().sum(1)
 
 
-def _pass_tokens(model: Network) -> int:
-    return _PASS_TOKENS.get(model.device.type, _GPU_TOKENS)
+def _clipped_sum(gradients: Sequence[Tensor], rows: int) -> Float64[Tensor, " values"]:
+    """Add up the first `rows` of a pass; return all tensors end to end, and then the number of rows that overflow.
 
-
-@dataclass
-class Clipper:
-    """Computes the clipped gradients of one model on one device."""
-
-    precision: str  # bf16 or fp32
-    _passes: dict[int, tuple[int, bool]] = field(default_factory=dict)  # length -> rows, and whether to recompute
-    _replayed: WeakKeyDictionary[Network, ReplayedRows] = field(default_factory=WeakKeyDictionary)
-
-    @classmethod
-    def on(cls, device: torch.device, precision: str = "auto") -> "Clipper":
-        """`precision`: the value of `--gradient.precision`. fp16 would need a loss scale, which rows would share."""
-        precision = gradient_precision(device) if precision == "auto" else precision
-        return cls("bf16" if precision == "bf16" else "fp32")
-
-    def sum(
-        self, model: Network, units: Sequence[Sequence[Example]], weights: Sequence[float], check: Check
-    ) -> ClippedSum:
-        """Add up the gradients of `units` of rows, each with a norm of at most its weight. Raises what `check` does."""
-        names = second_factors(model.shape)
-        shapes = [model.weights.schema[name] for name in names]
-        sizes = [math.prod(shape) for shape in shapes]
-        total = torch.zeros(sum(sizes) + 1, dtype=torch.float64, device=_sums_device(model.device))
-        singles = [number for number, rows in enumerate(units) if len(rows) == 1]
-        others = [number for number, rows in enumerate(units) if len(rows) > 1]
-
-        def add(numbers: Sequence[int], gradients: Sequence[Tensor]) -> None:
-            # in one operation, or an error could let a unit count twice
-            total.add_(_clipped_sum(gradients, [weights[number] for number in numbers]))
-
-        def add_all() -> None:
-            self._each_pass(model, [(number, units[number][0]) for number in singles], add, check)
-            most = max(1, _MAX_HELD // sum(sizes))
-            for first in range(0, len(others), most):
-                some = others[first : first + most]
-                with _at_home(model.device):
-                    sums = self._unit_gradients(model, [units[number] for number in some], sum(sizes), check)
-                    parts = zip(torch.split(sums, sizes, 1), shapes, strict=True)
-                    add(some, [part.view(-1, *shape) for part, shape in parts])
-
-        self._without_subnormals(model.device, add_all)
-        *parts, added = torch.split(total.cpu(), [*sizes, 1])
-        tensors = {name: part.view(shape) for name, part, shape in zip(names, parts, shapes, strict=True)}
-        return ClippedSum(tensors, sum(weight > 0 for weight in weights) - int(added))
-
-    def _unit_gradients(
-        self, model: Network, units: Sequence[Sequence[Example]], values: int, check: Check
-    ) -> Float[Tensor, "units values"]:
-        """Return the sum of each unit's gradients. Its rows are added in an order that no other unit changes."""
-        sums = torch.zeros(len(units), values, device=model.device)
-
-        def add(numbers: Sequence[int], gradients: Sequence[Tensor]) -> None:
-            for number, row in zip(numbers, joined(gradients), strict=False):
-                sums[number].add_(row)
-
-        self._each_pass(model, [(number, row) for number, rows in enumerate(units) for row in rows], add, check)
-        return sums
-
-    def _each_pass(self, model: Network, rows: Sequence[tuple[int, Example]], take: _Take, check: Check) -> None:
-        """Give `take` the gradients of the `rows` pass by pass, with their numbers. A row that fails is left out."""
-
-        def compute(some: Sequence[tuple[int, Example]], length: int) -> bool:
-            """Compute the rows of one pass, and return whether that has worked."""
-            is_taken = False
-            with _at_home(model.device):
-                full, recomputing = self._fit(model, length)
-                batch = padded([row for _, row in some], length, _padded_rows(len(some), full, model.device))
-                take([number for number, _ in some], self._gradients(model, batch, full, recomputing, check))
-                is_taken = True
-            return is_taken  # noqa: RET504  (an error ends the block early)
-
-        for length, places in _by_length([row for _, row in rows], model).items():
-            with _at_home(model.device):
-                size, _ = self._fit(model, length)
-                for first in range(0, len(places), size):
-                    some = [rows[place] for place in places[first : first + size]]
-                    # not by recursion: a closure that names itself would keep the sums until the collector runs
-                    if not compute(some, length) and len(some) > 1:
-                        for each in some:
-                            compute([each], length)
-
-    def _gradients(self, model: Network, batch: Batch, full: int, recomputing: bool, check: Check) -> list[Tensor]:
-        if (replayed := self._replayed.get(model)) and batch.seq_len in replayed:
-            return replayed.gradients(model, batch, check)
-        return row_gradients(model, batch, self.precision, recomputing=recomputing, full=full, check=check)
-
-    def mean_squares(self, model: Network, rows: Sequence[Example]) -> Float64[Tensor, " tensors"]:
-        """Return the mean squared norm of a row's gradient for each of `second_factors`. Only for public rows."""
-        squares = []
-        for length, members in _by_length(rows, model).items():
-            size, recomputing = model.fit(length, max(1, _pass_tokens(model) // length))
-            for first in range(0, len(members), size):
-                batch = padded([rows[number] for number in members[first : first + size]], length)
-                squares.append(squared_norms(row_gradients(model, batch, self.precision, recomputing=recomputing)))
-        return torch.cat(squares).mean(0).cpu()
-
-    def mean_loss(self, model: Network, rows: Sequence[Example], idle: Sequence[Example], check: Check) -> float:
-        """Return the loss of the `rows` in nats per token; NaN if that fails, as for lack of memory, or they are none.
-
-        `idle`: rows that are computed too, only to take their time.
-        """
-
-        def of(some: Sequence[Example]) -> float:
-            losses = []
-            groups = _by_length(some, model)
-            with _at_home(model.device):
-                for length, members in groups.items():
-                    batch = padded([some[number] for number in members], length)
-                    size = max(1, _GPU_TOKENS // length)
-                    value = mean_loss(model, batch, micro_batch=size, precision=self.precision, check=check)
-                    losses.append((value, batch.n_targets))
-            return mean_over_targets(losses) if 0 < len(losses) == len(groups) else math.nan
-
-        self._without_subnormals(model.device, partial(of, idle))
-        return self._without_subnormals(model.device, partial(of, rows))
-
-    def try_out(self, model: Network, longest: int = 1) -> None:
-        """Prepare the passes for rows of up to `longest` tokens, so that no step is slow for meeting a new length.
-
-        Raises the error of a device on which `sum` would fail for all rows.
-        """
-        first, *others = sorted({_padded_length(tokens, model) for tokens in range(longest + 1)})
-
-        def fit_all() -> None:
-            self._fit(model, first)
-            with _at_home(model.device):
-                for length in others:
-                    self._fit(model, length)
-
-        self._without_subnormals(model.device, fit_all)  # as in `sum`, or the kernels would seem to round otherwise
-
-    def _without_subnormals(self, device: torch.device, work: Callable[[], T]) -> T:
-        """Return what `work` does. A CPU takes subnormal numbers for zero, since some are a hundred times as slow."""
-        return self._flushing.submit(work).result() if device.type == "cpu" else work()
-
-    @cached_property
-    def _flushing(self) -> ThreadPoolExecutor:
-        # The mode belongs to a thread, and OpenMP's workers inherit it only when their thread first starts them.
-        return ThreadPoolExecutor(1, "rows", initializer=torch.set_flush_denormal, initargs=(True,))
-
-    def _fit(self, model: Network, length: int) -> tuple[int, bool]:
-        """Return the rows of each pass with this `length`, and whether its activations are recomputed."""
-        if length not in self._passes:
-            most = min(_pass_tokens(model) // length, _MAX_VALUES // model.shape.spec().parameters)
-            size, recomputing = model.fit(length, max(1, most))
-            try:
-                self._try_pass(model, length, size, recomputing=recomputing)
-            except RuntimeError as error:  # NotApart, or a kernel that takes no part of a batch
-                _LOGGER.info("rows of %d tokens are computed one at a time: %s", length, error)
-                size = 1
-                self._try_pass(model, length, size, recomputing=recomputing)
-            self._passes[length] = size, recomputing
-        return self._passes[length]
-
-    def _try_pass(self, model: Network, length: int, full: int, *, recomputing: bool) -> None:
-        """Compute made-up rows, and record their pass if that pays. Raises RuntimeError."""
-        size = _padded_rows(1, full, model.device), length + 1
-        tokens = np.random.default_rng(0).integers(model.shape.vocab_size, size=size, dtype=np.uint32)
-        batch = padded([Example(each, np.arange(length + 1) == length) for each in tokens], length)
-        gradients = row_gradients(model, batch, self.precision, recomputing=recomputing, full=full)
-        if full == 1 or recomputing:
-            return
-        if model not in self._replayed and _can_replay(model):
-            self._replayed[model] = ReplayedRows(model, self.precision)
-        if model in self._replayed:
-            self._replayed[model].add(model, batch, gradients)
-
-
-def _can_replay(model: Network) -> bool:
-    """Whether a model's passes can be CUDA graphs. Those of all lengths share their memory."""
-    if model.device.type != "cuda" or not model.takes_offsets:  # others may wait for the device, which no graph can
-        return False
-    spare = (usable_memory(model.device) - held_memory(model.device)) // _MEMORY_PART
-    return _GPU_TOKENS * model.shape.spec().activation_bytes <= spare
-
-
-@contextmanager
-def _at_home(device: torch.device) -> Iterator[None]:
-    """End the block at an error, without raising it: the host would learn that some row has caused it."""
-    try:
-        yield
-    except _FAILURES as error:  # the site's owner is told how many rows have failed
-        check_alive(device)
-        release_after(error, device)
-
-
-def _padded_rows(rows: int, full: int, device: torch.device) -> int:
-    """Return the size of a pass that holds so many `rows`, where a full one has `full`."""
-    if device.type == "cuda":
-        return full
-    sizes = (math.ceil(full * part / _PARTS) for part in range(1, _PARTS + 1))
-    return next(size for size in sizes if size >= max(rows, min(2, full)))
-
-
-def _by_length(rows: Sequence[Example], model: Network) -> dict[int, list[int]]:
-    numbers = defaultdict(list)
-    for number, row in enumerate(rows):
-        numbers[_padded_length(len(row) - 1, model)].append(number)
-    return dict(sorted(numbers.items()))
-
-
-def _padded_length(tokens: int, model: Network) -> int:
-    """Return the next of 16, 20, 24, 28, 32, 40, 48, 56, 64, 80 and so on, but at most the model's context.
-
-    On CUDA, a pass takes as long for one row as for all. So rows that share their passes get the next power of two.
+    In fp32, a row that shifts the others among the passes would change the rounding of all their sums.
     """
-    context = model.shape.block_size
-    if model.device.type == "cuda" and tokens <= _GPU_TOKENS // 2:
-        return min(context, max(_LEAST_GPU_LENGTH, 1 << (tokens - 1).bit_length()))
-    step = max(4, 1 << max(0, tokens.bit_length() - 3))
-    return min(context, max(16, -(-tokens // step) * step))
-
-
-def _clipped_sum(gradients: Sequence[Tensor], weights: Sequence[float]) -> Float64[Tensor, " values"]:
-    """Add up the first rows of a pass, one for each of the `weights`, on the device of `_sums_device`.
-
-    Returns the sums of all tensors end to end, followed by the number of finite rows with a weight. In fp32, a row that
-    shifts the others among the passes would change the rounding of all their sums.
-    """
-    device = _sums_device(gradients[0].device)
-    limits = _MARGIN * upload(torch.tensor(weights, dtype=torch.float64), device)
-    norms = squared_norms(gradients).sum(1).sqrt()[: len(weights)]
-    is_finite = norms < _MAX_NORM
-    scales = torch.where(is_finite, limits / norms.clamp(min=SMALLEST_NORM), 0.0)
+    norms = squared_norms(gradients).sum(1).sqrt()[:rows]
+    overflows = ~(norms < _MAX_NORM)
+    scales = (_MARGIN / norms.clamp(min=SMALLEST_NORM)).masked_fill(overflows, 0.0)
     sizes = [math.prod(gradient.shape[1:]) for gradient in gradients]
-    result = limits.new_zeros(sum(sizes) + 1)
+    result = scales.new_zeros(sum(sizes) + 1)
     *parts, count = torch.split(result, [*sizes, 1])
-    count.copy_((is_finite & (limits > 0)).sum())
-    if device.type == "cuda":  # all rows at once, and without asking which are finite
-        overflowed = ~is_finite[:, None]
+    count.copy_(overflows.sum())
+    if result.is_cuda:  # all rows at once, and without asking which are finite
         for gradient, part in zip(gradients, parts, strict=True):
-            torch.mv(gradient[: len(weights)].flatten(1).masked_fill(overflowed, 0).double().T, scales, out=part)
+            torch.mv(gradient[:rows].flatten(1).masked_fill(overflows[:, None], 0).double().T, scales, out=part)
         return result
-
-    factors = list(zip(is_finite.tolist(), scales.tolist(), strict=True))
     for gradient, part in zip(gradients, parts, strict=True):
-        rows = gradient.cpu()
-        wide = part.new_empty(rows.shape[1:])
-        zeros = torch.zeros_like(rows[0])  # stand in for a row that has overflowed, which must save no time
-        for row, (counts, scale) in zip(rows, factors, strict=False):
-            part.add_(wide.copy_(row if counts else zeros).flatten(), alpha=scale)
+        wide = part.new_empty(gradient.shape[1:])
+        for row, scale in zip(gradient.cpu(), scales.tolist(), strict=False):
+            if scale:
+                part.add_(wide.copy_(row).flatten(), alpha=scale)
     return result
 
 
 def _sums_device(device: torch.device) -> torch.device:
     """Return where the gradients of a `device` are added up. That takes fp64, which the GPU of a Mac lacks."""
     return device if device.type == "cuda" else torch.device("cpu")
+
+
+def _batches(items: Sequence[T], size: int) -> list[Sequence[T]]:
+    return [items[first : first + size] for first in range(0, len(items), size)]

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from fedgpt2.protocol.sites import Schedule
-from fedgpt2.training.privacy.accounting import cost_of, count_noise
+from fedgpt2.training.privacy.accounting import cost_of
 from fedgpt2.training.privacy.noise import mixing, squared_sensitivities
 
 EPOCHS = 9  # unless the user types a number, or the sites have many rows
@@ -37,11 +37,6 @@ class Hyperparameters(NamedTuple):
     def steps(self) -> int:
         """The number of all steps."""
         return self.epochs * self.steps_per_epoch
-
-
-def is_next_to_none(rows: int, epsilon: float) -> bool:
-    """Whether a noised count of `rows` may well be that of none."""
-    return rows < 4 * count_noise(epsilon)
 
 
 def min_rows(sites: int, epsilon: float) -> int:

@@ -5,7 +5,7 @@ back most of the noise of the step before it, and a linear optimizer accumulates
 get the noise N Z, which gives as much away as C G + Z with C = N⁻¹ (Choquette-Choo et al., "Multi-Epoch Matrix
 Factorization Mechanisms for Private Machine Learning", 2022, https://arxiv.org/abs/2211.06530). That also holds if
 the host chooses the weights of each step from the earlier answers (Denisov et al., 2022,
-https://arxiv.org/abs/2202.08312, theorem 2.1). Nothing relies on the host not knowing which rows a step has.
+https://arxiv.org/abs/2202.08312, theorem 2.1). Nothing relies on the host not knowing which units a step has.
 Letters: s steps.
 """
 
@@ -41,11 +41,11 @@ def mixing(fresh: Float64[Tensor, " s"], tied: Float64[Tensor, " s"]) -> Float64
 def squared_sensitivities(
     matrix: Float64[Tensor, "s s"], steps_per_epoch: int, used: int | None = None
 ) -> Float64[Tensor, " steps_per_epoch"]:
-    """Return the most that a row can add to |C G|², for each step of the epoch that the row may have.
+    """Return the most that a unit can add to |C G|², for each step of the epoch that the unit may have.
 
-    `matrix`: from `mixing`. The row has the same step in every epoch, and a gradient with a norm of at most 1. Its
+    `matrix`: from `mixing`. The unit has the same step in every epoch, and a gradient with a norm of at most 1. Its
     gradients g give the sum of (CᵀC)[i, j] g[i]·g[j] over its steps i and j, and no such product exceeds 1.
-    `used`: the row has no gradient after so many epochs. The later steps still count, because they take back noise.
+    `used`: the unit has no gradient after so many epochs. The later steps still count, because they take back noise.
     """
     identity = torch.eye(len(matrix), dtype=matrix.dtype)
     strategy = torch.linalg.solve_triangular(matrix, identity, upper=False)
@@ -61,7 +61,7 @@ def standard_deviation(schedule: Schedule, cost: float) -> float:
 
 
 def spent_share(schedule: Schedule, epochs: int) -> float:
-    """Return the share of a run's cost that a row has if it takes part in only so many first `epochs`."""
+    """Return the share of a run's cost that a unit has if it takes part in only so many first `epochs`."""
     return _squared_sensitivity(schedule, epochs) / _squared_sensitivity(schedule, schedule.epochs)
 
 

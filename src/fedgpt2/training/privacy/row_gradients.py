@@ -21,12 +21,14 @@ from fedgpt2.model.cuda_graphs import Graph, GraphPool
 from fedgpt2.model.device.failures import first_line
 from fedgpt2.model.device.precision import arithmetic, dtype_of
 from fedgpt2.model.device_batch import DeviceBatch
+from fedgpt2.model.families.known.options import FAMILIES
 from fedgpt2.model.lora.adapters import factor_names
 from fedgpt2.model.network import Kernels, Network
 from fedgpt2.model.output_head import Check
 from fedgpt2.training.privacy.isolation import NotApart, RowsApart
 from fedgpt2.types import ModelShape
 
+TESTED_TORCH = ("2.13",)  # the releases on whose kernels `RowsApart` is tested
 _HEAD_TARGETS = {"cpu": 32}  # of one product with the output head
 _GPU_HEAD_TARGETS = 128
 _PIECE = 1 << 20  # values of a replayed row that are handed out together; clipping copies them to fp64
@@ -38,6 +40,31 @@ _Backward = Callable[[Tensor], list[Tensor]]  # the gradient of the hidden state
 def second_factors(shape: ModelShape) -> list[str]:
     """Return the names of the tensors that a protected run trains: the B of each adapter."""
     return [factor_names(matrix)[1] for matrix in shape.without_lora().spec().names("matrix")]
+
+
+def may_share(shape: ModelShape) -> bool:
+    """Whether rows may share a pass. Trained tokens rule that out, as their logits are a product of all its targets."""
+    is_tested = _is_known(shape) and ".".join(torch.__version__.split(".")[:2]) in TESTED_TORCH
+    return is_tested and not (shape.lora and shape.lora.tokens)
+
+
+def _is_known(shape: ModelShape) -> bool:
+    """Whether models of this type are known to compute each row by itself, with any options and weights."""
+    return not shape.architecture or shape.architecture in FAMILIES
+
+
+@contextmanager
+def forgetting(model: Network) -> Iterator[None]:
+    """Take back what the modules of an unknown type store in this context, such as a recurrent state."""
+    modules = () if _is_known(model.shape) else model.modules()
+    saved = [(table, dict(table)) for module in modules for table in (vars(module), module._buffers)]
+    try:
+        yield
+    finally:
+        for table, before in saved:
+            table.update(before)
+            for name in table.keys() - before.keys():
+                del table[name]
 
 
 def row_gradients(
@@ -58,7 +85,7 @@ def row_gradients(
     """
     rows = DeviceBatch.of(batch, model.device, waits=False)
     kernels = Kernels.recomputing() if recomputing else None
-    with model.turn(), _watching(model, len(batch), batch.seq_len) as gradients:
+    with model.turn(), forgetting(model), _watching(model, len(batch)) as gradients:
         hidden, backward = _forward(model, rows.tokens[:, :-1], gradients, precision, full, kernels, check)
         return backward(_hidden_gradient(model, hidden, rows, precision, full, check))
 
@@ -127,7 +154,7 @@ class ReplayedRows:
         results = self._results[: rows * self._values].view(rows, -1)
         tokens = torch.zeros(rows, length, dtype=torch.int64, device=model.device)
         states = torch.zeros(rows, length, model.head.shape[1], device=model.device)
-        with model.turn(), model.reading(self._weights.views), _watching(model, rows, length) as gradients:
+        with model.turn(), model.reading(self._weights.views), _watching(model, rows) as gradients:
             with self._pool.capture() as forward_graph:
                 hidden, backward = _forward(model, tokens, gradients, self._precision, rows)
                 states.copy_(hidden)
@@ -156,13 +183,13 @@ def _is_rolled(found: Float[Tensor, "b values"], wanted: Sequence[Tensor]) -> bo
 
 
 @contextmanager
-def _watching(model: Network, *size: int) -> Iterator[dict[str, Tensor]]:
-    """Yield a table in which a backward pass within this context leaves each row's gradients. `size`: b and t."""
+def _watching(model: Network, rows: int) -> Iterator[dict[str, Tensor]]:
+    """Yield a table in which a backward pass within this context leaves each row's gradients."""
     gradients: dict[str, Tensor] = {}
 
     def form(name: str, inputs: Tensor, d_outputs: Tensor) -> None:
-        d_rows = d_outputs.reshape(*size, -1)
-        product = d_rows.mT @ inputs.to(d_rows.dtype).reshape(*size, -1)
+        d_rows = d_outputs.reshape(rows, -1, d_outputs.shape[-1])
+        product = d_rows.mT @ inputs.to(d_rows.dtype).reshape(rows, -1, inputs.shape[-1])
         gradients[name] = gradients[name] + product if name in gradients else product
 
     def watch(name: str, _module: nn.Module, inputs: tuple[Tensor], output: Tensor) -> Tensor:
@@ -194,7 +221,8 @@ def _forward(
     def backward(d_hidden: Tensor) -> list[Tensor]:
         with _apart(rows, length, full):
             hidden.backward(d_hidden)
-        return [gradients[name] for name in second_factors(model.shape)]
+        shapes = {name: model.weights.schema[name] for name in second_factors(model.shape)}  # some may go unused
+        return [gradients[name] if name in gradients else hidden.new_zeros(rows, *shapes[name]) for name in shapes]
 
     return hidden.detach(), backward
 

@@ -15,8 +15,8 @@ from fedgpt2.data.dataset import DataSet, RemoteData
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing.examples import Example
 from fedgpt2.data.sites.own_data import needed_lengths, open_own, size_of
-from fedgpt2.data.sites.protected_rows import read_units
-from fedgpt2.data.sites.terms import usable_examples
+from fedgpt2.data.sites.own_records import read_records
+from fedgpt2.data.sites.record_rows import usable_examples
 from fedgpt2.run.directory import begun_manifest, check_same_run
 from fedgpt2.run.ledger.site_groups import Group, Site
 from fedgpt2.setting_fields import part_of
@@ -56,8 +56,8 @@ def own_examples(config: ValidatorConfig, corpus: RemoteData) -> tuple[int, list
 
     `corpus`: the result of `first_corpus`.
     """
-    units = read_units(part_of(config.data, DataSource)).training
-    contents = [row.content for unit in units for row in unit.rows]
+    units = read_records(part_of(config.data, DataSource)).sealed().side(held_out=False)
+    contents = [record.content for unit in units for record in unit.records]
     run = corpus.manifest
     vocab_size = config.model.shape.vocab_size
     return len(units), usable_examples(contents, run, corpus.tokenizer, seq_len=run.seq_len, vocab_size=vocab_size)

@@ -2,19 +2,27 @@
 
 import asyncio
 import dataclasses
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise
 
 from msgspec import structs
 
 from fedgpt2.config import DataSource, ValidatorConfig, path_of
-from fedgpt2.config.data import OFF
 from fedgpt2.data.dataset import DataSet, RemoteData
 from fedgpt2.data.reading_rules import reading_of
 from fedgpt2.data.sites.kept_held_out import keep_held_out
-from fedgpt2.data.sites.own_data import count_held_out, exposure, open_own, read_own, report_on, split_rule
+from fedgpt2.data.sites.own_data import (
+    count_held_out,
+    exposure,
+    open_own,
+    read_own,
+    report_on,
+    sealed_reading,
+    split_rule,
+)
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.data.sources import keep_records
 from fedgpt2.event_loop import Stop, cancel_all, off_loop, until_stopped
@@ -40,7 +48,7 @@ from fedgpt2.validator.machine_requirements import check_machine, check_model
 from fedgpt2.validator.miner_knowledge import read_rounds
 from fedgpt2.validator.miners.collector import Collector
 from fedgpt2.validator.miners.connections import CheckSeat
-from fedgpt2.validator.mode import Mode
+from fedgpt2.validator.mode import Mode, OwnMachine
 from fedgpt2.validator.run_summary import recall_names
 from fedgpt2.validator.settings_from_data import steps_notice, with_length
 from fedgpt2.validator.sites.asking import Asker
@@ -92,11 +100,13 @@ class SitesStart(LeaderStart):
         data = await until_stopped(stop, off_loop(first_data, config))
         if leadership.machine:
             async with announced("reading the data set", observer.waiting) as progress:
-                reading = off_loop(read_own, await off_loop(_own_data, config), data.manifest.template, progress)
-                await until_stopped(stop, reading)
-                if data.manifest.is_protected and not await off_loop(begun_manifest, config):
+                reading: Callable[[], object]
+                if data.manifest.is_protected:
                     run = RunTerms(config.model.shape, data.manifest, terms, data.tokenizer)
-                    await until_stopped(stop, off_loop(leadership.machine.review, run))
+                    reading = partial(leadership.machine.review, run, is_new=not await off_loop(begun_manifest, config))
+                else:
+                    reading = partial(read_own, await off_loop(_own_data, config), data.manifest.template, progress)
+                await until_stopped(stop, off_loop(reading))
             observer.announce(exposure(config.privacy, config.data))
         elif config.data.source != DataSource().source:
             observer.notice(f"nobody trains on {config.data.source}, because each site has data of its own")
@@ -164,7 +174,7 @@ class SitesStart(LeaderStart):
 
         if self.group.schedule:
             observer.announce(protection_line(config, self.group))
-        for line in await off_loop(self._note_own_data, run, own) if machine else ():
+        for line in await off_loop(self._note_own_data, run, machine, own) if machine else ():
             observer.announce(line)  # the console keeps only a few notices
         for line in group_lines(config, self.group, data.manifest.seq_len):
             observer.notice(line)
@@ -230,22 +240,25 @@ class SitesStart(LeaderStart):
         is_by_epochs = config.epochs and config.tokens != self.typed.tokens
         return config, structs.replace(group, length=config.tokens) if is_by_epochs else group
 
-    def _note_own_data(self, run: LoadedRun, hotkeys: Collection[Hotkey]) -> list[str]:
+    def _note_own_data(self, run: LoadedRun, machine: OwnMachine, hotkeys: Collection[Hotkey]) -> list[str]:
         """Store how the host's own files are read, and return the report on them. Blocking. `hotkeys`: of its site."""
-        data = _own_data(run.config)
         path = run.directory.path
         longest = max((site.longest for site in self.group.sites if site.hotkey in hotkeys), default=0)
         manifest = replace(run.data.manifest, longest=longest)
-        reading = reading_of(read_own(data, manifest.template))
         lines: list[str] = []
-        holds_out = data.held_out != OFF
         if not manifest.is_protected:  # or its own site reports on the rows
+            data = _own_data(run.config)
+            reading = reading_of(read_own(data, manifest.template))
             with closing(open_own(data, manifest, run.data.tokenizer)) as own:
                 lines = report_on(own)
                 holds_out = bool(count_held_out(own, 1))
             keep_records(read_own(data, manifest.template, split=split_rule(manifest)), path / KEPT_ROWS)
-        elif not run.done:
-            keep_held_out(data, path / KEPT_ROWS)
+        elif not run.done and (sealed := machine.sealed(run.directory.run_id)):
+            reading = sealed_reading(sealed, manifest.template)
+            holds_out = bool(sealed.side(held_out=True))
+            keep_held_out(sealed, path / KEPT_ROWS)
+        else:
+            return lines
         recipe = read_recipe(path)
         knows_split = not run.done or bool(recipe.own and recipe.own.knows_split) or _has_same_data(run, hotkeys)
         files = OwnFiles(bool(reading.template), holds_out, reading.system, reading.variables, knows_split)
@@ -262,7 +275,7 @@ def _has_same_data(run: LoadedRun, hotkeys: Collection[Hotkey]) -> bool:
     """Whether these sites of a run without protection have always declared the same data. Blocking."""
     groups = read_groups(run.directory.ledger, run.done + 1)
     declared = {site.size.fingerprint for group in groups for site in group.sites if site.hotkey in hotkeys}
-    return len(declared) == 1 and not run.data.manifest.is_protected
+    return len(declared) == 1
 
 
 def _epoch_offset(groups: Sequence[Group], seq_len: int) -> float:

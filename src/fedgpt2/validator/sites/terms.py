@@ -13,7 +13,6 @@ from fedgpt2.config.privacy import DELTA, TURN_OFF
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import LINE_LENGTH, UsageError, printable
-from fedgpt2.model.families.known.options import FAMILIES
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
@@ -24,8 +23,8 @@ from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.run.ledger.site_groups import Group
 from fedgpt2.run.settings import has_checkpoint, new_run_advice
 from fedgpt2.training.privacy.adapter_init import fit_first_factors, public_rows
-from fedgpt2.training.privacy.clipping import Clipper, keeps_rows_apart
 from fedgpt2.training.privacy.hyperparameters import EPOCHS, MAX_EPOCHS, min_rows, recipe_for, shaped_schedule
+from fedgpt2.training.privacy.pass_sizes import row_precision
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import Position, learning_rate
 
@@ -46,11 +45,6 @@ def check_protectable(config: ValidatorConfig) -> None:
         raise UsageError(
             f"the chat template of {config.model.name} has tokens that it has not learnt, and noise would drown these: "
             f"choose a model that is tuned for chat; or, {TURN_OFF}"
-        )
-    if not keeps_rows_apart(config.model.shape):
-        raise UsageError(
-            f"sites can protect their rows only in a model of the types gpt2, {', '.join(FAMILIES)}: choose one for "
-            f"--model.init; or, {TURN_OFF}"
         )
     if config.data.accept:
         raise UsageError(f"--data.accept: a protected run has fixed files; leave it out, or {new_run_advice(config)}")
@@ -130,7 +124,7 @@ def first_weights(
     shape = config.model.shape
     model = build_network(shape, (start or random_weights(shape, config.run.seed)).to(device))
     fit_first_factors(
-        model, public_rows(corpus.manifest, corpus.tokenizer, shape.vocab_size, system), Clipper.on(device)
+        model, public_rows(corpus.manifest, corpus.tokenizer, shape.vocab_size, system), row_precision(device)
     )
     return model.weights
 
@@ -146,7 +140,7 @@ def check_counts(counts: Mapping[Hotkey, Count], epsilon: float, names: Names, *
     needed = min_rows(len(counts), epsilon)
     total = sum(count.rows for count in counts.values())
     if not has_begun and total < needed:
-        kinds = {"persons" if count.persons else "rows" for count in counts.values()}
+        kinds = {"persons" if count.persons else "records" for count in counts.values()}
         raise UsageError(
             f"the sites have about {total:,} {' and '.join(sorted(kinds))}, but would learn nothing from under "
             f"{needed:,} at ε = {epsilon:g}: collect more; or, {TURN_OFF}"

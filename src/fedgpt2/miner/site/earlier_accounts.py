@@ -1,0 +1,220 @@
+"""Carry over what releases 0.8 and 0.9 have written to the account (formats 1 and 2). Blocking.
+
+They kept a budget for each *row*: a conversation with all others of its question, or a piece of a text. Each of their
+runs becomes a data set, which has spent as much as its dearest record. Their tables are only read, so such a release
+can still go on with its runs. They have only hashes, and a row that is now read otherwise has other ones.
+"""
+
+import json
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import replace
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, NamedTuple
+
+import blake3
+import msgspec
+import numpy as np
+
+from fedgpt2.data.formats.record_values import is_missing
+from fedgpt2.data.packing.examples import Example
+from fedgpt2.data.sites.own_records import Entry, OwnRecords
+from fedgpt2.data.sites.sealed_set import PERSON, Record, SealedSet, Unit
+from fedgpt2.miner.site.marks import folded
+from fedgpt2.model.chat.messages import Chat
+from fedgpt2.protocol.sites import Count
+from fedgpt2.system.storage.database import Database
+from fedgpt2.training.privacy.sizes import Sizes, cells_of
+
+ROW = "row"  # the unit of such a set, unless it had persons
+STEP_SHARE = 0.99  # of the cost of such a run
+_FIRST = "0.8.0"  # in format 2, the run of the entries of format 1
+_EVEN = 0.9  # times the largest weight of a run's rows, down to which they count as equal
+_USUAL_ROW = Example(np.zeros(33, np.uint32), np.arange(33) > 24)  # from which its deadlines begin
+
+
+class Comparison(NamedTuple):
+    """The names of the sets of earlier releases, by what a file has to do with them."""
+
+    same: set[str]  # it has most of their rows, or they have most of its units
+    doubtful: set[str]  # only its owner can tell
+
+
+def carry_over(account: Database) -> None:
+    """Enter their runs and data sets, within a transaction. What they have spent since the last call is added."""
+    if not account.has_table("runs"):
+        return
+    db = account.connection
+    counts = {_name(run): count for run, count in account.rows("SELECT run, count FROM runs WHERE count IS NOT NULL")}
+    costs, units = _costs(account), Counter(name for name, _ in _entries(account))
+    for name, cost in costs.items():
+        unit = PERSON if name in counts and json.loads(counts[name]).get("persons") else ROW
+        db.execute("INSERT OR IGNORE INTO data_sets (name, unit, budget) VALUES (?, ?, ?)", (name, unit, name))
+        db.execute("UPDATE data_sets SET earlier_cost = ? WHERE name = ?", (cost, name))
+        db.execute("UPDATE data_sets SET units = ? WHERE name = ? AND units IS NULL", (units[name], name))
+    db.execute(
+        "INSERT OR REPLACE INTO site_runs (run, terms, key, count, schedule, paid, first_loss) "
+        "SELECT run, terms, key, count, schedule, paid, first_loss FROM runs "
+        "WHERE run NOT IN (SELECT run FROM site_runs WHERE sealed IS NOT NULL)"
+    )
+
+
+def compare(account: Database, records: OwnRecords) -> Comparison:
+    """Find the sets that have had the rows of a file. One record cannot turn a set from `same` into neither."""
+    sets = dict(account.rows("SELECT name, units FROM data_sets WHERE earlier_cost > 0"))
+    if not sets:
+        return Comparison(set(), set())
+    own, theirs, units = _matches(account, records.entries)
+    shared = {name: min(len(own[name]), len(theirs[name])) for name in sets}
+    same = {name for name, size in sets.items() if shared[name] >= max(2, min(size, units) / 2)}
+    # A set is ruled out once a file has claimed it, whose marks then stand for it. Format 2 knows a record under any
+    # columns, so its sets also are if one of them shows that the file is read as it was.
+    query = "SELECT name FROM data_sets WHERE budget IN (SELECT budget FROM data_sets JOIN files ON name = data_set)"
+    ruled_out = {name for (name,) in account.rows(query)}
+    second = {_name(run) for (run,) in _rows(account, "keys", "SELECT DISTINCT run FROM keys") if run != _FIRST}
+    ruled_out |= second if second & same else set()
+    return Comparison(same, {name for name in sets.keys() - same if shared[name] or name not in ruled_out})
+
+
+def go_on(account: Database, run: str, sealed: SealedSet) -> SealedSet | None:
+    """Return the units with which such a release has begun a run, and note that the run has them from now on.
+
+    A unit keeps its key, which decides its step. Returns None unless each of them is one whole unit of `sealed`, and
+    all have had the same weight: otherwise the run's noise has not covered its records, or would not.
+    """
+    members = [member for member in _members(account, run) if member[2]]
+    ((count,),) = account.rows("SELECT count FROM site_runs WHERE run = ?", run)
+    by_digest = defaultdict(list)
+    for unit in sealed.units:
+        by_digest[_unit_digest(unit)].append(unit)
+    is_person = sealed.noun == PERSON
+    found = {key: unit for key, digest, _ in members for unit in by_digest[digest] if unit.key == key or not is_person}
+    weights = [weight for *_, weight in members]
+    had_persons = bool(count and msgspec.json.decode(count, type=Count).persons)
+    if not members or len(found) < len(members) or min(weights) < _EVEN * max(weights) or had_persons != is_person:
+        return None
+    training = {unit.key for unit in found.values()}
+    units = [replace(unit, key=key, is_held_out=False) for key, unit in found.items()]
+    units += (unit for unit in sealed.side(held_out=True) if unit.key not in training)
+    sealed = SealedSet(sealed.noun, sorted(units, key=lambda unit: unit.key))
+
+    declared = msgspec.json.decode(count, type=Count).rows if count else 0
+    sizes = Sizes((declared * cells_of([_USUAL_ROW], is_held_out=False)).tolist(), 1.0, min(weights))
+    name = set_of(account, run)
+    account.connection.execute(
+        "UPDATE site_runs SET data_set = ?, unit = (SELECT unit FROM data_sets WHERE name = ?), sealed = ?, sizes = ?, "
+        "weight = ? WHERE run = ?",
+        (name, name, sealed.digest, msgspec.json.encode(sizes), min(weights), run),
+    )
+    return sealed
+
+
+def set_of(account: Database, run: str) -> str:
+    """Return the name of the data set on which such a release has begun a run."""
+    rows = {key for key, *_ in _members(account, run)}
+    return next((name for name, entry in _first_entries(account) if entry in rows), _name(run))
+
+
+def has_same_split(account: Database, run_id: str, sealed: SealedSet) -> bool:
+    """Whether a site of such a release has trained only on rows that `sealed` has, and does not hold out."""
+    training, held_out = (
+        {key for unit in sealed.side(held_out=side) for record in unit.records for key in (unit.key, *_keys(record))}
+        for side in (False, True)
+    )
+    runs = _rows(account, "runs", "SELECT run FROM runs WHERE substr(run, 1, 9) = ?", f"{run_id[:8]}-")
+    begun = ({key for key, *_ in _members(account, run)} for (run,) in runs)
+    return any(keys and keys <= training - held_out for keys in begun)
+
+
+def _name(run: str) -> str:
+    """Return the name of the set of a run, or of one of its counts: the beginnings of its id and of the site's."""
+    return f"run-{run[:13]}"
+
+
+def _rows(account: Database, table: str, query: str, *values: object) -> list[tuple[Any, ...]]:
+    return account.rows(query, *values) if account.has_table(table) else []
+
+
+def _members(account: Database, run: str) -> list[tuple[bytes, bytes, float]]:
+    """Return the key, the digest and the weight of each unit of a run."""
+    first = _rows(account, "weights", "SELECT row, row, weight FROM weights WHERE run = ?", run)
+    return first or _rows(account, "members", "SELECT unit, digest, weight FROM members WHERE run = ?", run)
+
+
+def _first_entries(account: Database) -> list[tuple[str, bytes]]:
+    """Return those of format 1, each with its set. An entry is the digest of a row, for all runs together."""
+    later = {entry for (entry,) in _rows(account, "keys", "SELECT entry FROM keys WHERE run != ?", _FIRST)}
+    members = _rows(account, "weights", "SELECT row, run FROM weights")
+    runs = dict(members + _rows(account, "members", "SELECT digest, run FROM members WHERE unit = digest"))
+    rows = (row for (row,) in account.rows("SELECT row FROM spent WHERE cost > 0") if row not in later)
+    return [(_name(runs[row]) if row in runs else f"counted-{_FIRST}", row) for row in rows]
+
+
+def _entries(account: Database) -> list[tuple[str, bytes]]:
+    """Return each set with each of its entries; of a run that has begun, without those of its counts."""
+    found = _rows(account, "keys", "SELECT DISTINCT run, entry FROM keys WHERE run != ?", _FIRST)
+    begun = {_name(run) for run, _ in found if " count " not in run}
+    second = [(_name(run), entry) for run, entry in found if " count " not in run or _name(run) not in begun]
+    return _first_entries(account) + second
+
+
+def _costs(account: Database) -> dict[str, float]:
+    """Return what the dearest record of each set has spent. If it was k rows, their μ add up."""
+    spent = dict(account.rows("SELECT row, cost FROM spent"))
+    costs: defaultdict[str, float] = defaultdict(float)
+    for name, entry in _first_entries(account):
+        costs[name] = max(costs[name], spent[entry])
+    query = "SELECT run, key, entry, is_part FROM keys WHERE run != ? ORDER BY run, key"
+    for run, links in groupby(_rows(account, "keys", query, _FIRST), itemgetter(0)):
+        dearest = 0.0
+        for _, same_key in groupby(links, itemgetter(1)):
+            roots = [(math.sqrt(spent[entry]), is_part) for *_, entry, is_part in same_key]
+            dearest = max(dearest, max(roots)[0], math.fsum(root for root, is_part in roots if not is_part))
+        costs[_name(run)] += dearest**2
+    return {name: cost for name, cost in costs.items() if cost}
+
+
+def _matches(
+    account: Database, entries: Iterable[Entry]
+) -> tuple[defaultdict[str, set[object]], defaultdict[str, set[bytes]], int]:
+    """Return by set the file's units that it has had, and its own entries for these; and the number of all units."""
+    first = {entry: name for name, entry in _first_entries(account)}
+    has_keys = account.has_table("keys")
+    own: defaultdict[str, set[object]] = defaultdict(set)
+    theirs: defaultdict[str, set[bytes]] = defaultdict(set)
+    units = set()
+    links_of: dict[bytes, list[tuple[str, bytes]]] = {}
+    for each in entries:
+        units.add(unit := each.person or each.record.digest)
+        values = sorted(str(value) for row in each.rows for value in row.values() if not is_missing(value))
+        for key in (*_keys(each.record), _hash("record", values)):  # not the id, which made-up rows have too
+            if key not in links_of:
+                query = "SELECT run, min(entry) FROM keys WHERE key = ? GROUP BY run"
+                links_of[key] = [(_FIRST, key), *(account.rows(query, key) if has_keys else ())]
+            for run, entry in links_of[key]:
+                if name := first.get(entry) if run == _FIRST else _name(run):
+                    own[name].add(unit)
+                    theirs[name].add(each.record.digest if run != _FIRST else entry)
+    return own, theirs, len(units)
+
+
+def _keys(record: Record) -> tuple[bytes, bytes]:
+    """Return the hashes that a record had as a row: that of all its content, and that of its text or questions."""
+    value: object = record.content
+    written = record.content
+    if isinstance(written, Chat):
+        value = {"messages": written.messages, "tools": written.tools, "variables": written.variables, "place": ""}
+        written = " ".join(each.content for each in written.messages if each.role == "user")
+    digest = blake3.blake3(json.dumps(msgspec.to_builtins(value), sort_keys=True).encode()).digest(16)
+    return digest, _hash("text", folded(written))
+
+
+def _unit_digest(unit: Unit) -> bytes:
+    digests = sorted({_keys(record)[0] for record in unit.records})
+    return digests[0] if len(digests) == 1 else blake3.blake3(b"".join(digests)).digest(16)
+
+
+def _hash(kind: str, value: object) -> bytes:
+    return blake3.blake3(json.dumps([kind, value]).encode()).digest(16)

@@ -1,0 +1,178 @@
+"""What each data set on this machine has spent, and a site's record of each protected run. Blocking.
+
+Costs are values of μ²; see `accounting`. Data sets with the same `budget` hold the same data, so their costs add up.
+The answers of a run are large, so they lie in the miner's folder, and the account has their digests. Each of the two
+shows if the other is lost. All that writes raises DiskFullError or RunDirectoryError.
+"""
+
+import math
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import blake3
+
+from fedgpt2.errors import Reason, Refused
+from fedgpt2.protocol.public_detail import PublicDetail
+from fedgpt2.system.storage.database import Database
+from fedgpt2.system.storage.files import disk_errors, fsync_folder, write_durably
+from fedgpt2.terminal import shell_command
+from fedgpt2.training.privacy.accounting import epsilon_of
+
+TABLES = (
+    "CREATE TABLE IF NOT EXISTS data_sets (name TEXT PRIMARY KEY, unit TEXT, budget TEXT, units INTEGER, "
+    "cost REAL NOT NULL DEFAULT 0, earlier_cost REAL NOT NULL DEFAULT 0)",
+    "CREATE TABLE IF NOT EXISTS site_runs (run TEXT PRIMARY KEY, terms TEXT, key BLOB, data_set TEXT, unit TEXT, "
+    "sealed TEXT, counted TEXT, count BLOB, schedule BLOB, sizes BLOB, weight REAL, step_cost REAL, "
+    "paid REAL NOT NULL DEFAULT 0, misses INTEGER NOT NULL DEFAULT 0, first_loss REAL)",
+    "CREATE TABLE IF NOT EXISTS steps (run TEXT, step INTEGER, digest TEXT, PRIMARY KEY (run, step)) WITHOUT ROWID",
+)
+_ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much to spare
+
+
+def spent_by(account: Database, data_set: str) -> float:
+    """Return the cost of all runs on a data set, and on those that hold the same data."""
+    query = "SELECT total(b.cost + b.earlier_cost) FROM data_sets a JOIN data_sets b USING (budget) WHERE a.name = ?"
+    return float(account.rows(query, data_set)[0][0])
+
+
+@dataclass(frozen=True)
+class RunRecord:
+    """What a site must remember of a run, so that no restart lets it answer anything twice. Methods raise Refused."""
+
+    account: Database
+    limit: float  # the most that its data set may have spent after any payment
+    folder: Path  # of its answers, with the name of the run
+    key: bytes  # the secret from which the units of each step and all noise follow
+
+    @classmethod
+    def open(cls, account: Database, limit: float, folder: Path, terms: str, data: tuple[str, str, str]) -> "RunRecord":
+        """Return the record of a run, or begin one with a fresh key. Once it has a schedule, nothing may change.
+
+        `terms`: their digest. `data`: the name of the data set, its unit, and the digest of its sealed units.
+        """
+        with account.transaction() as db, disk_errors(folder):
+            known = {run for (run,) in db.execute("SELECT run FROM site_runs")}
+            if any(each.name not in known for each in folder.parent.glob("*-*")):
+                again = f"to let it spend its whole budget once more, enter: {shell_command('rm -r', folder.parent)}"
+                raise _lost(f"the account no longer knows what your data has spent; restore it, or, {again}")
+            query = "SELECT key, schedule, terms, data_set, unit, sealed FROM site_runs WHERE run = ?"
+            key, schedule, *stored = db.execute(query, (folder.name,)).fetchone() or (b"", None)
+            if stored != [terms, *data]:
+                if schedule:
+                    raise _other_terms() if stored[0] != terms else _lost("the run has begun with other units")
+                key = secrets.token_bytes(32)
+                entry = (
+                    "INSERT OR REPLACE INTO site_runs (run, terms, key, data_set, unit, sealed) VALUES (?,?,?,?,?,?)"
+                )
+                db.execute(entry, (folder.name, terms, key, *data))
+        with disk_errors(folder):  # only now, so that no kill leaves a folder without its entry
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            fsync_folder(folder.parent)
+        return cls(account, limit, folder, key)
+
+    def __getitem__(self, column: str) -> Any:  # noqa: ANN401  (the column's own type)
+        """Return a column of the run's entry, unless other terms have replaced that."""
+        found = self.account.rows(f"SELECT {column} FROM site_runs WHERE key = ?", self.key)  # noqa: S608
+        if not found:
+            raise _other_terms()
+        return found[0][0]
+
+    def store(self, **columns: object) -> None:
+        """Change columns of the run's entry."""
+        with self.account.transaction() as db:
+            for column, value in columns.items():
+                db.execute(f"UPDATE site_runs SET {column} = ? WHERE key = ?", (value, self.key))  # noqa: S608
+
+    def count(self, cost: float, share: float, make: Callable[[float], bytes]) -> bytes:
+        """Return the stored count, or else pay this `share` of a run's `cost` for the one that `make(weight)` returns.
+
+        Until the run has begun, it is made anew if another run has spent some of the budget, or the limit has changed.
+        """
+        with self.account.transaction():
+            if not self["count"] or not (self["schedule"] or self["counted"] == f"{self.limit} {self._spent()}"):
+                weight = self._affordable(cost)
+                self._charge(weight**2 * share * cost)
+                self.store(count=make(weight), counted=f"{self.limit} {self._spent()}")
+            return bytes(self["count"])
+
+    def begin(self, schedule: bytes, size_cost: float, step_cost: float, sizes: Callable[[float], bytes]) -> None:
+        """Fix the schedule and the weight of all units, and pay for `sizes(weight)`, unless the run has begun."""
+        with self.account.transaction():
+            if not self["schedule"]:
+                weight = self._affordable(size_cost + step_cost)
+                self._charge(weight**2 * size_cost)
+                self.store(schedule=schedule, weight=weight, step_cost=step_cost, sizes=sizes(weight))
+            elif self["schedule"] != schedule:
+                raise _other_terms()
+
+    def pay(self, share: float) -> None:
+        """Let the data set have paid this `share` of the cost of all steps."""
+        with self.account.transaction():
+            if share > self["paid"]:
+                self._charge(self["weight"] ** 2 * (share - self["paid"]) * self["step_cost"])
+                self.store(paid=share)
+
+    def answer(self, step: int) -> bytes | None:
+        """Return the stored answer of a step; None if it is still to be computed."""
+        digests = self._digests(step)
+        with disk_errors(self.folder):
+            if not all(self._file(each).exists() for each in digests):
+                raise _lost(f"some of the answers in {self.folder} are gone, so this site answers its run no more")
+            content = self._file(step).read_bytes() if self._file(step).exists() else None
+        if content is not None:
+            self._enter(step, content)  # a kill may have come between the file and its entry
+        return content
+
+    def keep_answer(self, step: int, content: bytes) -> None:
+        """Store the answer of a step, which may leave only after this."""
+        write_durably(self._file(step), content, mode=0o600)
+        self._enter(step, content)
+
+    def _enter(self, step: int, content: bytes) -> None:
+        """Make `content` the only answer that the step can ever have, even if a copy of this site runs elsewhere."""
+        digest = blake3.blake3(content).hexdigest()
+        with self.account.transaction() as db:
+            if self._digests(step).get(step, digest) != digest:
+                raise _lost(f"{self._file(step)} is not the answer that was sent, so this site cannot repeat it")
+            db.execute("INSERT OR IGNORE INTO steps VALUES (?, ?, ?)", (self["run"], step, digest))
+
+    def _digests(self, step: int) -> dict[int, str]:
+        """Return those of all answers. The proof for tied noise lets a host skip steps, but not choose their order."""
+        digests = dict(self.account.rows("SELECT step, digest FROM steps WHERE run = ?", self["run"]))
+        if step not in digests and step < max(digests, default=0):
+            detail = f"the host asks for step {step}, after a later one"
+            raise Refused(Reason.WRONG_ASSIGNMENT, detail, public=PublicDetail.STEP_PASSED)
+        return digests
+
+    def _file(self, step: int) -> Path:
+        return self.folder / f"step-{step}"
+
+    def _spent(self) -> float:
+        return spent_by(self.account, self["data_set"])
+
+    def _affordable(self, cost: float) -> float:
+        """Return the weight, 0 to 1, of all units: if their contributions are multiplied by w, they spend w² `cost`."""
+        return min(1.0, math.sqrt(max(0.0, self.limit - self._spent()) / cost))
+
+    def _charge(self, cost: float) -> None:
+        if cost and self._spent() + cost > self.limit * (1 + _ROUNDING):
+            rest = self["weight"] ** 2 * (1 - self["paid"]) * self["step_cost"]
+            needed = f"--privacy.epsilon {math.ceil(round(10 * epsilon_of(self._spent() + rest), 3)) / 10:g}"
+            detail = f"{self['data_set']} has too little budget left for this run; start again with {needed}"
+            raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.OWN_DATA_UNUSABLE)
+        with self.account.transaction() as db:
+            payment = "UPDATE data_sets SET cost = cost + ? WHERE name = ? AND unit = ?"
+            if not db.execute(payment, (cost, self["data_set"], self["unit"])).rowcount:
+                raise _lost(f"another command has given {self['data_set']} another unit; start this one again")
+
+
+def _other_terms() -> Refused:
+    detail = "the host has changed the terms of a run that has begun; a protected run is fixed"
+    return Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.OTHER_TERMS)
+
+
+def _lost(detail: str) -> Refused:
+    return Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.RECORD_LOST)
