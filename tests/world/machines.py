@@ -6,7 +6,7 @@ import inspect
 import random
 import re
 import time
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial, partialmethod
 from pathlib import Path
@@ -29,6 +29,7 @@ from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig, Wallet, co
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import JoinConfig
 from fedgpt2.event_loop import Stop, Threads
+from fedgpt2.miner import program as miner_program
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
 from fedgpt2.miner.site import answers as site_answers
@@ -43,6 +44,7 @@ from fedgpt2.system import machine_identity as identity
 from fedgpt2.system.free_ports import free_ports
 from fedgpt2.training.gradient.exact import Exact
 from fedgpt2.training.optim.flat_optimizer import FlatOptimizer
+from fedgpt2.training.privacy import clock as site_clock
 from fedgpt2.validator.step.best_weights import BestWeights
 from fedgpt2.validator.step.evaluation import Evaluation
 from tests.support.precision import without_bf16
@@ -100,6 +102,8 @@ def play(scene, folder, seed=0, log=None):
         (Evaluation, "loss_of", partialmethod(_timed_loss, Evaluation.loss_of)),
         (Evaluation, "parts_of", partialmethod(_timed_loss, Evaluation.parts_of)),
         (Evaluation, "factors", partialmethod(_timed_loss, Evaluation.factors)),
+        (site_clock, "wait", _timed_wait),
+        (miner_program, "silence", nullcontext),  # all machines share the loop
         (site_answers, "part_losses", partial(_timed_site_loss, site_answers.part_losses)),
     ]
     with world.patches as stack:
@@ -157,6 +161,11 @@ def _timed_loss(evaluation, compute, weights, windows, *more):
     stop = next((each for each in more if isinstance(each, Stop)), None)
     spend(partial(_machine.get().device.use, forward * _computed(Batch.of(windows)), stop))
     return compute(evaluation, weights, windows, *more)
+
+
+def _timed_wait(deadline, check):
+    spend(partial(asyncio.sleep, deadline - time.monotonic()))
+    check()
 
 
 def _timed_site_loss(compute, model, batch, *more, **named):
@@ -481,7 +490,7 @@ class _OwnMachine(LocalMachine):
 
         async def mine():
             await asyncio.sleep(START_SECONDS)
-            await run_miner(miner, stop, lambda _line: None)
+            await run_miner(miner, stop, lambda _line: None, is_host=True)
 
         task = asyncio.create_task(mine())
         try:

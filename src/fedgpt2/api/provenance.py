@@ -19,9 +19,9 @@ from fedgpt2.data.page_source import PageSource
 from fedgpt2.data.preparation.prepared_file import RENDERED, PreparedSource
 from fedgpt2.data.reading_rules import NO_SPLIT
 from fedgpt2.data.records.matching import IN_MEMORY
-from fedgpt2.data.sites.kept_held_out import held_out_rows, kept_held_out
 from fedgpt2.data.sites.own_data import count_held_out, open_own, split_rule
 from fedgpt2.data.sites.own_records import read_records
+from fedgpt2.data.sites.sealed_file import HELD_OUT, read_sealed
 from fedgpt2.data.sources import open_source
 from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.model.chat.template import ChatTemplate
@@ -250,11 +250,13 @@ class SitesOrigin(Origin):
             raise UsageError(
                 f"sites of {self.name} have held out whole persons; add --data.person as your site has had it, or none"
             )
-        is_kept = self.run and self.was_trained_on(typed) and not typed.held_out
-        rows = kept_held_out(self.run / KEPT_ROWS) if self.run and is_kept else None
-        if rows is None:
+        kept = self.run / KEPT_ROWS / HELD_OUT if self.run and self.was_trained_on(typed) else None
+        if kept and kept.exists() and not typed.held_out:
+            sealed = read_sealed(kept)
+        else:
             self._check_split(typed, config)
-            rows = held_out_rows(read_records(config).sealed())
+            sealed = read_records(config).sealed()
+        rows = [record.content for unit in sealed.side(held_out=True) for record in unit.records]
         if not rows:
             raise _holds_nothing_out(config)
         return HeldOutRows(self.sites, rows, config.source)

@@ -58,11 +58,13 @@ def with_sites(config: V) -> V:
         )
     if not data.sites:
         return config
+    is_implied = data.sites == 1 and config.privacy.is_on and not isinstance(config.privacy.epsilon, Auto)
+    sites = "--data.sites 1, which --privacy.epsilon implies" if is_implied else "--data.sites"
     for flag, (is_set, why) in _conflicts(config).items():
         if is_set:
-            raise UsageError(f"{flag} does not work with --data.sites: {why}; leave it out")
+            raise UsageError(f"{flag} does not work with {sites}: {why}; leave it out")
     if isinstance(config, TrainConfig) and data.source == DataSource().source:
-        raise UsageError("--data.sites counts this machine as a site; name its data with --data.source")
+        raise UsageError(f"this machine counts as a site with {sites}; name its data with --data.source")
     if isinstance(config, TrainConfig) and config.terms.persons and not data.person_column:
         raise UsageError(
             "--terms.persons holds for this machine too; name the column with its persons by --data.person"

@@ -16,7 +16,7 @@ from fedgpt2.data.disk_cache import Store
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import PageSource, Pool
 from fedgpt2.data.permutation import Permutation
-from fedgpt2.data.preparation.rendering import Rendered
+from fedgpt2.data.preparation.rendered_text import Rendered
 from fedgpt2.data.token_cache import identity
 from fedgpt2.errors import RunDirectoryError, TokenizerError
 from fedgpt2.model.tokenizer.bpe_training import train_bpe

@@ -9,7 +9,7 @@ from tokenizers import pre_tokenizers, processors
 
 from fedgpt2.data.packing import long_texts
 from fedgpt2.data.packing.examples import examples_of
-from fedgpt2.data.preparation.rendering import Rendered
+from fedgpt2.data.preparation.rendered_text import Rendered
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2_TOKENIZER
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT

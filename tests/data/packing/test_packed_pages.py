@@ -12,7 +12,7 @@ from fedgpt2.config import Data
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.packing.examples import examples_of, in_pieces
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.preparation.rendering import Rendered
+from fedgpt2.data.preparation.rendered_text import Rendered
 from fedgpt2.data.reading_report import COPIES, CUT_AT_TURN, CUT_IN_TURN, NO_ANSWER, NO_ROOM
 from fedgpt2.data.sources import corpus_for, divide, notices, open_corpus, open_source
 from fedgpt2.errors import CorpusError, Refused, UsageError

@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from fedgpt2.batch import Batch
 from fedgpt2.data.packing.long_texts import Piece, encoded_in_pieces
-from fedgpt2.data.preparation.rendering import Rendered
+from fedgpt2.data.preparation.rendered_text import Rendered
 from fedgpt2.model.tokenizer.interface import Tokenizer, Tokens
 
 

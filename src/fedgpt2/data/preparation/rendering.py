@@ -6,11 +6,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
 from fedgpt2.data.formats.open_file import Batch, Document, LongDocument, is_marked_held_out
-from fedgpt2.data.held_out_rows import Keys, keys_of
-from fedgpt2.data.preparation.relatives import Exchange, exchanges_of
+from fedgpt2.data.held_out_rows import keys_of
+from fedgpt2.data.preparation.relatives import exchanges_of
+from fedgpt2.data.preparation.rendered_text import Rendered
 from fedgpt2.data.reading_rules import Rules
 from fedgpt2.errors import ChatTemplateError, ConversationsError, UnreadableTextError, printable
-from fedgpt2.model.chat.messages import ROLES, Chat, Side, Use, system_of
+from fedgpt2.model.chat.messages import ROLES, Chat, Use, system_of
 from fedgpt2.model.chat.render import OTHER_TEMPLATE, Failure, Rejection, Span, Worker
 from fedgpt2.model.chat.template import ChatTemplate, VariableCount
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
@@ -26,17 +27,6 @@ _CHECKED = (
 _SURROGATE = re.compile("[\ud800-\udfff]")  # as JSON has where a text was cut within an emoji
 _MAX_REJECTED = 0.05  # share of the conversations of a file
 BAD = "whose answers are marked as bad"
-
-
-class Rendered(str):
-    """The text of a conversation. It knows where its answers are, in characters."""
-
-    learnt: tuple[Span, ...] = ()  # start and stop of each answer to learn, with its end token
-    unwanted: tuple[Span, ...] = ()  # of the answers that are marked as bad, which no loss may count
-    turns: tuple[int, ...] = ()  # the end of each turn of the assistant, where the text may be cut
-    exchanges: Sequence[Exchange] = ()  # only until it is in the spool
-    keys: Keys = Keys(0, 0)  # likewise
-    side: Side = ""  # likewise
 
 
 class _File(Protocol):

@@ -25,7 +25,8 @@ from fedgpt2.data.formats.running_text import DOCUMENT_BYTES
 from fedgpt2.data.held_out_rows import Keys, SplitRule, text_key
 from fedgpt2.data.page_source import SourceFile
 from fedgpt2.data.preparation.relatives import Relatives
-from fedgpt2.data.preparation.rendering import Rendered, Renderer
+from fedgpt2.data.preparation.rendered_text import Rendered
+from fedgpt2.data.preparation.rendering import Renderer
 from fedgpt2.data.reading_report import REJECTED
 from fedgpt2.data.reading_rules import NO_SPLIT, SPLIT_BY_KIND
 from fedgpt2.data.records.tables import Heading, Records, Table

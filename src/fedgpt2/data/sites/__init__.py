@@ -4,6 +4,5 @@ own_data        as a run without protection reads it
 own_records     the records of a protected site's files, with their `persons`
 sealed_set      these records as units, and `sealed_file` their copy on disk
 record_rows     the tokens of a unit under the run's `terms`
-kept_held_out   the held-out records that the run of a protected host keeps
 learnt_rows     which rows a model has learnt without protection
 """

@@ -9,8 +9,9 @@ from fedgpt2.data.formats.open_file import Document
 from fedgpt2.data.records.frames import batches_of, frame, values_in, written
 from fedgpt2.data.sites.sealed_set import Record, SealedSet, Unit
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.system.storage.files import disk_errors, write_durably
+from fedgpt2.system.storage.files import disk_errors, make_private, write_durably
 
+HELD_OUT = "held-out"  # the name of the file with those units of a protected host, beside its run's `kept.RECORDS`
 _FORMAT = 1
 _HASH_BYTES = 32
 
@@ -24,6 +25,8 @@ def write_sealed(file: Path, sealed: SealedSet) -> None:
     frames = [frame({"format": _FORMAT, "noun": sealed.noun, "units": units})]
     list(written([[each.content for unit in sealed.units for each in unit.records]], frames.append))
     content = b"".join(frames)
+    with disk_errors(file):
+        make_private(file.parent)
     write_durably(file, content + blake3.blake3(content).digest(), mode=0o600)
 
 
@@ -33,7 +36,7 @@ def read_sealed(file: Path) -> SealedSet:
         whole = file.read_bytes()
     content = whole[:-_HASH_BYTES]
     if blake3.blake3(content).digest() != whole[-_HASH_BYTES:]:
-        raise RunDirectoryError(f"{file} is damaged; restore it, or delete it and leave its run")
+        raise RunDirectoryError(f"{file} is damaged; restore it from a backup, or delete it")
     values = values_in(lambda start, stop: content[start:stop], 0, len(content))
     head = next(values)
     documents = (each for batch in batches_of(values) for each in cast("list[Document]", batch))

@@ -13,7 +13,6 @@ from msgspec import structs
 from fedgpt2.config import DataSource, ValidatorConfig, path_of
 from fedgpt2.data.dataset import DataSet, RemoteData
 from fedgpt2.data.reading_rules import reading_of
-from fedgpt2.data.sites.kept_held_out import keep_held_out
 from fedgpt2.data.sites.own_data import (
     count_held_out,
     exposure,
@@ -23,6 +22,7 @@ from fedgpt2.data.sites.own_data import (
     sealed_reading,
     split_rule,
 )
+from fedgpt2.data.sites.sealed_file import HELD_OUT, write_sealed
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.data.sources import keep_records
 from fedgpt2.event_loop import Stop, cancel_all, off_loop, until_stopped
@@ -255,8 +255,9 @@ class SitesStart(LeaderStart):
             keep_records(read_own(data, manifest.template, split=split_rule(manifest)), path / KEPT_ROWS)
         elif not run.done and (sealed := machine.sealed(run.directory.run_id)):
             reading = sealed_reading(sealed, manifest.template)
-            holds_out = bool(sealed.side(held_out=True))
-            keep_held_out(sealed, path / KEPT_ROWS)
+            held_out = replace(sealed, units=sealed.side(held_out=True))
+            holds_out = bool(held_out.units)
+            write_sealed(path / KEPT_ROWS / HELD_OUT, held_out)  # the whole set is deleted at the end of the run
         else:
             return lines
         recipe = read_recipe(path)
