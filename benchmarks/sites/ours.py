@@ -12,6 +12,7 @@ from fedgpt2.config import Privacy
 _PROTECTED_RANK = 64
 _PROGRAM = (sys.executable, "-m", "fedgpt2")
 _LINK = re.compile(rb"fedgpt2://\S+(?=\s)")
+_CODE = re.compile(rb"have the code (\S+)\s")
 
 
 def train_flags(run: Run, base: str) -> list[str]:
@@ -38,8 +39,9 @@ def run_ours(run: Run, group: Group, base: str) -> Path:
     training = group.start(host, [*_PROGRAM, "train", *train_flags(run, base)], {})
     consent = {"FEDGPT2_BASE__ALLOW": base}  # a site cannot ask the hub whether its cached base is public
     for machine, table in zip(others, run.tables[1:], strict=True):
-        group.wait(lambda: _LINK.search(training.log.read_bytes()))
-        link = _LINK.findall(training.log.read_bytes())[0].decode()
-        group.start(machine, [*_PROGRAM, "join", link, "--data.own", f"{table}.csv", *_privacy_flags(run)], consent)
+        group.wait(lambda: all(each.search(training.log.read_bytes()) for each in (_LINK, _CODE)))
+        link, code = (each.findall(training.log.read_bytes())[0].decode() for each in (_LINK, _CODE))
+        flags = ["--data.own", f"{table}.csv", "--terms.code", code, *_privacy_flags(run)]
+        group.start(machine, [*_PROGRAM, "join", link, *flags], consent)
     group.wait(lambda: all(command.has_ended() for command in group.commands))
     return host.home / "run" / "export"
