@@ -14,7 +14,7 @@ from fedgpt2.data.formats.open_file import OpenFile
 from fedgpt2.data.page_source import Pool
 from fedgpt2.data.preparation import user_files
 from fedgpt2.data.sites.own_data import read_own
-from fedgpt2.data.sites.protected_rows import read_units
+from fedgpt2.data.sites.own_records import read_records
 from fedgpt2.data.sources import notices, open_source
 from fedgpt2.errors import UnreadableTextError
 from tests.data.writers import chats_in, config_of, documents_of, lines
@@ -116,8 +116,7 @@ def test_large_parquet_files_are_read_by_row_groups_only_without_marked_rows(
 def test_no_site_trains_on_marked_rows(tmp_path, suffix, rows):
     config = config_of(saved(tmp_path / f"a.{suffix}", rows(["train", "test"] * 40)), tmp_path)
     assert trained(read_own(config)) == set(range(0, 80, 2))
-    sides = [row.records[0]["split"] for unit in read_units(config).training for row in unit.rows]
-    assert set(sides) == {"train"}
+    assert [entry.is_held_out for entry in read_records(config).entries] == [False, True] * 40
 
 
 def test_a_site_that_is_too_small_to_validate_leaves_marked_rows_out(tmp_path):
@@ -127,8 +126,8 @@ def test_a_site_that_is_too_small_to_validate_leaves_marked_rows_out(tmp_path):
 
 def test_a_marked_row_decides_nothing_about_the_others_at_a_protected_site(tmp_path):
     def held_out(last):
-        units = read_units(config_of(saved(tmp_path / f"{last}.csv", mail(["train"] * 200 + [last])), tmp_path))
-        return {unit.rows[0].written for unit in units.all if unit.is_held_out}
+        own = read_records(config_of(saved(tmp_path / f"{last}.csv", mail(["train"] * 200 + [last])), tmp_path))
+        return {unit.records[0].content.messages[0].content for unit in own.sealed().side(held_out=True)}
 
     assert held_out("test") == held_out("train") | {"Where is item 200?"}
 

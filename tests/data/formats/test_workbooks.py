@@ -17,7 +17,7 @@ from fedgpt2.data.formats import workbook
 from fedgpt2.data.formats.sheets import markup
 from fedgpt2.data.formats.sheets.number_formats import NumberFormat
 from fedgpt2.data.page_source import Pool
-from fedgpt2.data.sites.protected_rows import read_units
+from fedgpt2.data.sites.own_records import read_records
 from fedgpt2.data.sources import notices, open_source
 from fedgpt2.errors import UnreadableTextError, UsageError
 from tests.data.books import HEADER, book_of, drawn_book, pairs
@@ -263,9 +263,9 @@ def test_a_title_holds_no_sheet_out_and_the_name_of_a_file_holds_out_all(tmp_pat
 
 def test_a_protected_site_holds_the_sheet_test_out(tmp_path):
     file = saved(book_of(train=[HEADER, *pairs(0, 60)], test=[HEADER, *pairs(60, 80)]), tmp_path)
-    units = read_units(source(file)).all
-    assert len(units) == 80
-    held_out = {unit.rows[0].content.messages[0].content for unit in units if unit.is_held_out}
+    entries = read_records(source(file)).entries
+    assert len(entries) == 80
+    held_out = {entry.record.content.messages[0].content for entry in entries if entry.is_held_out}
     assert held_out == {question for question, _ in pairs(60, 80)}
 
 

@@ -1,10 +1,11 @@
 """Decide which of the listed files and sheets are held out, by `--data.held_out` or else by a card or their names."""
 
+import glob
 from collections.abc import Callable, Sequence
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, OFF
-from fedgpt2.data.files.held_out_names import Split, matches, splits_of
+from fedgpt2.data.files.held_out_names import Split, is_held_out_alone, matches, splits_of
 from fedgpt2.data.files.listing import ListedFile, Listing
 from fedgpt2.data.formats.sheets.names import named_sheets
 from fedgpt2.errors import UsageError
@@ -24,6 +25,26 @@ def splits_in(listing: Listing, config: DataSource) -> list[Split]:
         for file, split in pairs
     ]
     return by_card if Split.TRAIN in by_card else by_names
+
+
+def separate_splits(listing: Listing, config: DataSource) -> list[Split]:
+    """Do as `splits_in` for a protected site, where a file may be one record, which must not move the others.
+
+    Raises UsageError unless the flag, the card or its own name tells the side of each file of a folder or glob.
+    """
+    splits = splits_in(listing, config)
+    if config.held_out or listing.pattern.endswith(glob.escape(listing.files[0].path)):
+        return splits
+    for file, split in zip(listing.files, splits, strict=True):
+        by_card = listing.splits.get(file.path)
+        is_held_out = is_held_out_alone(file.path) if by_card is None else by_card is not Split.TRAIN
+        is_held_out |= bool(file.sheet and is_held_out_alone(f"{file.sheet.name}.xlsx"))
+        if is_held_out != (split is not Split.TRAIN):
+            raise UsageError(
+                f"{file.path}: a protected site does not guess from the other files whether this one is held out; "
+                f"name the held-out ones with --data.held_out, or add --data.held_out {NO_FILES}"
+            )
+    return splits
 
 
 def splits_with_sheets(files: Sequence[ListedFile], rule: Callable[[Sequence[str]], list[Split]]) -> list[Split]:

@@ -42,6 +42,16 @@ def splits_of(paths: Sequence[str], held_out: str = "") -> list[Split]:
     return [split if any(_is_split(name, others, stems) for name in names) else Split.TRAIN for names, split in pairs]
 
 
+def is_held_out_alone(path: str) -> bool:
+    """Whether a path names a held-out split, whatever the other files are called.
+
+    >>> [*map(is_held_out_alone, ["dev.csv", "bank_test.csv", "test/a.txt", "the-test-of-time.txt"])]
+    [True, True, True, False]
+    """
+    is_bare = any(_BESIDE_TRAIN.keys() & words_of(name) and not _others(name) for name in _parts(path))
+    return (is_bare and _any_word(path) is not Split.TRAIN) or splits_of([path, "data"])[0] is not Split.TRAIN
+
+
 def splits_by_words(paths: Sequence[str]) -> list[Split]:
     """Return the split that each file's name mentions; but some file must be left to train on.
 

@@ -14,6 +14,7 @@
     exchanges            gives roles to messages that have none
     messages             reads a conversation's messages, with `tool_calls`; `single_messages` gathers them,
                          and `message_trees` follows their replies
+    framing              at a protected site: where records begin and end; `lone_records` reads each by itself
     padding              undoes what a table has done to nested values
     unsuitable_files     refuses PDF, archives and the like
 
@@ -24,6 +25,7 @@ A reader may come to give other documents for a file, and keeps no former rule: 
 from fedgpt2.data.formats import (
     arrow,
     delimited,
+    framing,
     json_lines,
     json_values,
     parquet,
@@ -60,4 +62,6 @@ def format_of(file: OpenFile) -> Format:
     if named and named.binary:
         return named
     recognised = next(FORMATS[name] for name in FORMATS.names if FORMATS[name].recognises(file))
-    return named or recognised
+    if named or not file.rules.rows_apart:
+        return named or recognised
+    return FORMATS[framing.format_by_name(file, next(name for name in FORMATS.names if FORMATS[name] is recognised))]

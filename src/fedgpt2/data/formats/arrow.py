@@ -41,7 +41,7 @@ def _read(file: OpenFile) -> Iterator[Sequence[Document]]:
         yield from table_documents(file, reader.schema, beginning, selected)
     except MemoryError:  # pyarrow's own is also an ArrowException
         raise
-    except (pyarrow.ArrowException, OSError, ValueError, LookupError) as error:
+    except (pyarrow.ArrowException, OSError, ValueError, LookupError, OverflowError) as error:
         raise UnreadableTextError(f"{file.name}: not an Arrow file, or damaged ({first_line(error)})") from error
 
 

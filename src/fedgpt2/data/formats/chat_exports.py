@@ -4,15 +4,23 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 
-def records_in(record: object) -> list[object]:
-    """Return the questions of an article of SQuAD, or the messages of a tree of OpenAssistant; else the one record."""
+def records_in(record: object, *, keeps_keys: bool = False) -> list[object]:
+    """Return the questions of an article of SQuAD, or the messages of a tree of OpenAssistant; else the one record.
+
+    `keeps_keys`: whether the further keys of a tree or an exported conversation stay, as they may name a person.
+    """
     if not isinstance(record, dict):
         return [record]
     if "paragraphs" in record and (questions := _questions(record)):
         return questions
     if "message_tree_id" in record and isinstance(record.get("prompt"), dict):
-        return list(_replies(record["prompt"], {"message_tree_id": record["message_tree_id"], "parent_id": None}))
-    return [_with_messages(record)]
+        kept = {key: each for key, each in record.items() if keeps_keys and key != "prompt"}
+        links = {"message_tree_id": record["message_tree_id"], "parent_id": None}
+        return [kept | each if isinstance(each, dict) else each for each in _replies(record["prompt"], links)]
+    unfolded = _with_messages(record)
+    if keeps_keys and unfolded is not record:
+        return [{key: each for key, each in record.items() if key not in ("mapping", "chat_messages")} | unfolded]
+    return [unfolded]
 
 
 def _questions(article: dict[str, Any]) -> list[object]:
@@ -37,7 +45,7 @@ def _replies(message: object, links: dict[str, object]) -> Iterator[object]:
         yield from _replies(reply, links | {"parent_id": message.get("message_id")})
 
 
-def _with_messages(record: dict[str, Any]) -> object:
+def _with_messages(record: dict[str, Any]) -> dict[str, Any]:
     """Return `{"messages": [...]}` for a conversation that ChatGPT or Claude has exported; any other record as it is.
 
     Only the texts that the user saw are kept: no attachments, no calls of tools, and no abandoned branches.

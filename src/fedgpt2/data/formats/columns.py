@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 
+from fedgpt2.config import DataSource
 from fedgpt2.data.formats import column_advice, layout_choice, layouts, likely_answers
 from fedgpt2.data.formats.column_advice import AS_ANSWERS, AS_PLAIN
 from fedgpt2.data.formats.column_names import (
@@ -64,22 +65,29 @@ def find_layout(
         return None
     file.further_rules = True
     if isinstance(layout, layouts.Layout):
-        layout = layout_choice.with_reasoning(layout, columns, file.rules.template, is_named=bool(file.config.wanted))
+        others = detectable(file, columns)
+        layout = layout_choice.with_reasoning(layout, others, file.rules.template, is_named=bool(file.config.wanted))
         file.has_reasoning |= bool(layout.reasoning)
-        check_marks(file, layout)
     shown = layout.text_columns if isinstance(layout, layouts.Layout) else layout.columns
     file.layouts.setdefault(" + ".join(shown))
     return file.adapted(layout)
 
 
-def check_marks(file: OpenFile, layout: layouts.Layout) -> layouts.Layout:
-    """Return `layout`. Raises UnreadableTextError at a protected site if other rows have decided what a mark means."""
-    if file.rules.rows_apart and "label" in map(str.lower, layout.marks):
-        raise UnreadableTextError(
-            f"{file.name}: a protected site does not guess whether the column label marks bad answers; if it "
-            "does, name it weight, and otherwise delete it"
-        )
-    return layout
+def without_person(config: DataSource, columns: Columns) -> Columns:
+    """Return the columns among which a text or an answer may be detected: all but that of `--data.person`."""
+    person = config.person_column.strip().casefold()
+    if not person or config.wanted:
+        return columns
+
+    def holds_person(name: str) -> bool:
+        return person == name or (person.startswith(f"{name}.") and name not in LISTS)
+
+    return {name: values for name, values in columns.items() if not holds_person(name.strip().casefold())}
+
+
+def detectable(file: OpenFile, columns: Columns) -> Columns:
+    """Return the columns among which the text or the answer of a file may be detected."""
+    return without_person(file.config, columns) if file.rules.rows_apart else columns
 
 
 def may_have_answers(names: Iterable[str]) -> bool:
@@ -93,14 +101,16 @@ def may_have_answers(names: Iterable[str]) -> bool:
 
 def _detected(file: OpenFile, columns: Columns) -> layouts.Layout | layouts.Turns | None:
     """Return the usual layout of these columns; None for plain text. Raises UnreadableTextError."""
-    layout = layout_choice.turns_of(columns) or layout_choice.layout_of(columns)
+    with_ids = columns  # the id of a person may be that of the conversation too
+    columns = detectable(file, columns)
+    layout = layout_choice.turns_of(with_ids) or layout_choice.layout_of(columns)
     if isinstance(layout, layouts.Layout):
         check_layout(file, layout, columns)
     if layout:
         return layout
     sizes = [(len(values), _size(values)) for values in columns.values()]
     may_go_on = any(rows >= SAMPLE_ROWS or size >= _SAMPLE_CHARACTERS for rows, size in sizes)
-    if may_go_on and (turns := layout_choice.turns_of(columns, min_roles=1)):  # its rows may be sorted by role
+    if may_go_on and (turns := layout_choice.turns_of(with_ids, min_roles=1)):  # its rows may be sorted by role
         return turns
     texts = [name for name in columns if name.lower() in USUAL_NAMES]
     remedies = column_advice.proposals(columns, only_prompts=file.rules.only_prompts)
@@ -128,10 +138,7 @@ def _wordings(file: OpenFile, columns: Columns, *, has_only_text: bool) -> tuple
             f"{file.name}: --data.question and --data.answer go together, and name its columns {listed(columns)}",
             remedies=[Remedy(lacking, value, "add {}") for value in values],
         )
-    # At a protected site, each cell stands for itself.
-    spelt = [
-        name for name, values in columns.items() if has_only_text and (file.rules.rows_apart or _are_nested(values))
-    ]
+    spelt = [name for name, values in columns.items() if has_only_text and _are_nested(values)]
     try:
         question, answer = (Wording.of(parts, columns, spelt=spelt) for parts in config.wordings)
     except ValueError as error:
@@ -154,6 +161,7 @@ def check_one_reading(file: OpenFile, columns: Columns) -> None:
 
     For a protected site, that may be any further column but an id: a run on the wrong reading would spend its budget.
     """
+    columns = detectable(file, columns)
     filled = [name for name, values in columns.items() if not all(map(is_missing, values))]
     answer = first_named(filled, RESULTS)
     system = first_named(filled, SYSTEM)
@@ -176,6 +184,7 @@ def choose_column(file: OpenFile, columns: Columns, *, binary: bool = False, sam
     `sample`: the columns by their own names, if those in `columns` have their types added.
     """
     wanted = file.config.column
+    columns = detectable(file, columns)
     if not wanted and not binary:
         check_one_reading(file, columns)
     fitting = [name for name in columns if name == wanted] if wanted else _candidates(columns)

@@ -12,6 +12,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from fedgpt2.config import DataSource
+from fedgpt2.data.formats import framing
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.column_paths import has_columns
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
@@ -155,8 +156,7 @@ def _rows(file: OpenFile, table: _Table) -> Iterator[tuple[int, Row]]:
             taken.append(line)
             yield line
 
-    padded = any(f"{table.delimiter} {name}" in file.start[:4096] for name in table.header[1:] if name)
-    parse = partial(csv.reader, delimiter=table.delimiter, strict=True, skipinitialspace=padded)
+    parse = partial(csv.reader, delimiter=table.delimiter, strict=True, skipinitialspace=_is_padded(file, table))
     unquoted, reader = table.delimiter in ("\t", _ONE_COLUMN), parse(feed())
     while True:
         try:
@@ -171,10 +171,33 @@ def _rows(file: OpenFile, table: _Table) -> Iterator[tuple[int, Row]]:
             return
         if len(taken) > 1 and sum(map(len, row)) > LONGEST:  # a single line is measured when it is read
             raise too_long(file.name, f"the row that begins in line {number}")
+        if file.rules.rows_apart:
+            framing.check_quotes(file, number, taken)
         if row:
             yield number, row
         number += len(taken)
         taken.clear()
+
+
+def _is_padded(file: OpenFile, table: _Table) -> bool:
+    """Whether a space follows each delimiter. At a protected site, only the header tells."""
+    if not file.rules.rows_apart:
+        return any(f"{table.delimiter} {name}" in file.start[:4096] for name in table.header[1:] if name)
+    rows = filter(has_text, csv.reader(io.StringIO(file.start), delimiter=table.delimiter))
+    return any(name.startswith(" ") for name in next(islice(rows, table.first, None), [])[1:])
+
+
+def _check_header(file: OpenFile, table: _Table, delimiters: str) -> None:
+    """Raise UnreadableTextError unless the first row with known names, under any delimiter, is the table's header."""
+    found = {}  # delimiter -> the place of that row
+    for delimiter in (*delimiters, _ONE_COLUMN):
+        rows = _table(file, delimiter).rows
+        place = framing.header_among(rows, file.config)
+        if place is not None and (len(rows[place]) > 1 or delimiter == _ONE_COLUMN):
+            found[delimiter] = place
+    is_first = min(found, key=found.__getitem__, default="") == table.delimiter
+    if not (table.header and is_first and found[table.delimiter] == table.first):
+        raise framing.unsure_header(file, has_header=bool(table.header))
 
 
 def _not_csv(file: OpenFile, line: int, error: csv.Error) -> UnreadableTextError:
@@ -203,6 +226,8 @@ def read(delimiters: str, file: OpenFile) -> Iterator[Sequence[Document]]:
         if file.columns and file.suffix not in _SUFFIXES and not file.config.format:
             file.changes[_GUESSED] += len(batch)
         yield batch
+    if file.rules.rows_apart:  # comes last, since a refusal of the columns has better advice
+        _check_header(file, table, delimiters)
 
 
 def _full(file: OpenFile, line: int, row: Row, width: int) -> Row:

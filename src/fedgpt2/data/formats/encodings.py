@@ -48,6 +48,21 @@ def with_line_feeds(text: str) -> str:
     return text.replace("\n\ufeff", "\n")
 
 
+def without_marks(text: str) -> str:
+    """Remove the characters that `decode` removes only at the ends of a file, so no record depends on its place."""
+    return text.replace("\ufeff", "").replace(_END_OF_FILE, "")
+
+
+def check_stateless(name: str, encoding: str, given: str) -> None:
+    """Raise UnreadableTextError if the bytes of one record could decide how those of the others are decoded."""
+    if encoding.startswith(("iso2022", "hz", "utf-7")):
+        raise UnreadableTextError(f"{name}: a protected site reads no {encoding.upper()} text; save it as UTF-8")
+    if given and not given.startswith(encoding.removesuffix("-le").removesuffix("-be")):
+        raise UnreadableTextError(
+            f"{name}: begins like {encoding.upper()} text; save all files as UTF-8, and leave out --data.encoding"
+        )
+
+
 def _decoded(name: str, blocks: Iterable[bytes], encoding: str) -> Iterator[str]:
     decoder = codecs.getincrementaldecoder(encoding)()
     read = 0

@@ -6,13 +6,13 @@ from collections.abc import Container, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
 
-from fedgpt2.data.formats import layout_choice
+from fedgpt2.data.formats import framing, layout_choice
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
 from fedgpt2.data.formats.messages import as_turns
 from fedgpt2.data.formats.open_file import AS_TEXT, LONGEST, Document, Format, Numbered, OpenFile, is_too_long
 from fedgpt2.data.formats.records import documents_of
-from fedgpt2.errors import UnreadableTextError
+from fedgpt2.errors import Remedy, UnreadableTextError
 
 _SUFFIXES = (".json", ".jsonl", ".ndjson", ".jsonlines")
 _STRING = r'"(?:[^"\\\n]|\\.)*+"'
@@ -98,7 +98,7 @@ def _batches(file: OpenFile) -> Iterator[list[object]]:
     values = _Values(file)
     batch: list[object] = []
     lines: list[int] = []
-    for record in _records(values, file):
+    for record in (_protected_records if file.rules.rows_apart else _records)(values, file):
         batch.append(record)
         lines.append(values.first_line)
         if len(batch) >= SAMPLE_ROWS * 50 or values.read > _BATCH_CHARACTERS:
@@ -124,6 +124,29 @@ def _records(values: _Values, file: OpenFile) -> Iterator[object]:
             alone = first and not values.peek() and isinstance(value, dict)
             yield from _table(value, file) if alone else [value]
             values.skip(",")
+        first = False
+
+
+def _protected_records(values: _Values, file: OpenFile) -> Iterator[object]:
+    """Do as `_records`, but refuse a file whose records would be others if it had one more or one less."""
+    first = True
+    while values.peek():
+        if values.skip("["):
+            yield from _elements(values)
+            is_table = True
+        else:
+            value = values.value()
+            values.skip(",")
+            records = framing.records_of_object(value, file.config.wanted) if isinstance(value, dict) else None
+            is_table = records is not None
+            if first and not values.peek() and isinstance(value, dict):
+                framing.check_same(file, _table(value, file), [value] if records is None else records)
+            yield from [value] if records is None else records
+        if is_table and (not first or values.peek()):
+            raise UnreadableTextError(
+                f"{file.name}: a protected site takes no list or table beside other JSON values; write one list",
+                remedies=[Remedy("format", "jsonl", "if each line is one record, say so with {}")],
+            )
         first = False
 
 
@@ -188,6 +211,7 @@ def _chosen(file: OpenFile, whole: dict[str, Any], keys: Container[str], rows: S
     for name, value in whole.items():
         if name not in keys:
             file.unread[name] += len(value) if isinstance(value, list | dict) else 1
+            file.outside[name] += 1
     return rows
 
 

@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Sequence
+from functools import lru_cache
 
 from fedgpt2.data.formats.column_names import (
     ANSWERS,
@@ -60,6 +61,7 @@ _ORDERS = (
 _PARENTS = ("parent_id", "parent_message_id", "parent", "reply_to", "reply_to_id", "in_reply_to", "in_reply_to_id")
 _OWN_IDS = ("message_id", "msg_id", "id")
 _TREES = ("message_tree_id", "tree_id", "root_id")
+_REMEMBERED = 1024  # sets of names
 
 
 def layout_of(columns: Columns) -> Layout | None:
@@ -169,6 +171,18 @@ def turns_of(columns: Columns, *, min_roles: int = 2) -> Turns | None:
         further += tuple(name for name in columns if name.lower() == "deleted")
         return Turns(speaker, content, tree, further, first_spelt(columns, _ORDERS) if tree else "", own, parent)
     return Turns(speaker, content, group, further, first_spelt(columns, _ORDERS) if group else "")
+
+
+@lru_cache(maxsize=_REMEMBERED)
+def turns_named(names: tuple[str, ...]) -> Turns:
+    """Return the columns of single messages that these names suggest, whatever their values are."""
+    own = first_spelt(names, _OWN_IDS)
+    group = first_spelt(names, _GROUPS) or (own and first_spelt(names, _TREES))
+    parent = own and first_spelt(names, _PARENTS)
+    further = tuple(name for name in names if name.lower() in OF_A_MESSAGE or (parent and name.lower() == "deleted"))
+    order = group and first_spelt(names, _ORDERS)
+    speaker, content = first_named(names, SPEAKERS), first_named(names, CONTENTS)
+    return Turns(speaker, content, group, further, order, own if parent or not group else "", parent)
 
 
 def _layout(columns: Columns, roles: Sequence[tuple[str, str]], answer: str) -> Layout:

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain
 from pathlib import PurePosixPath
-from typing import IO, Any, Self, TypeVar
+from typing import IO, Any, NamedTuple, Self, TypeVar
 
 from msgspec.structs import replace
 
 from fedgpt2.config import DataSource
 from fedgpt2.data.formats.compression import ERRORS, decompressed, without_compression
-from fedgpt2.data.formats.encodings import decode, encoding_of, known_encoding
+from fedgpt2.data.formats.encodings import check_stateless, decode, encoding_of, known_encoding, without_marks
 from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.other_columns import others_of
 from fedgpt2.data.formats.record_values import Record
@@ -51,20 +51,28 @@ class Numbered(list[_Record]):
         self.lines = lines
 
 
-class RecordText(str):
-    """The text of a record that has other columns, or is at a protected site. Its fields are those of a `Chat`."""
+class FileRow(NamedTuple):
+    """A row of a table or a value of a JSON file, before any layout is applied to it."""
 
-    __slots__ = ("others", "place", "records", "side")
+    place: str  # such as "line 7"
+    value: object  # a mapping from columns to cells; in JSON also a string or a list
+    origin: int = 0  # from 1, the number of the JSON value that holds this row and others; 0 if it stands alone
+    has_only_text: bool = False  # whether its format spells lists and objects as text, as CSV does
+
+
+class RecordText(str):
+    """The text of a record that has other columns. Its fields are those of a `Chat`."""
+
+    __slots__ = ("others", "place", "side")
     place: str
-    records: Sequence[Record]
     others: dict[str, Any]
     side: Side
 
     @classmethod
-    def of(cls, text: str, place: str, others: dict[str, Any], side: Side, records: Sequence[Record] = ()) -> Self:
+    def of(cls, text: str, place: str, others: dict[str, Any], side: Side) -> Self:
         """Return `text` with these fields."""
         made = cls(text)
-        made.place, made.others, made.side, made.records = place, others, side, records
+        made.place, made.others, made.side = place, others, side
         return made
 
 
@@ -104,6 +112,8 @@ class OpenFile:
         self.has_reasoning = False  # whether a column of reasoning is read
         self.has_free_header = False  # see `Reading`
         self.split_columns = SplitColumns()
+        self.rows: list[FileRow] = []  # all of them, but only at a protected site
+        self.outside: Counter[str] = Counter()  # hidden columns, and other values that no row has -> their number
 
     def adapted(self, layout: Layout | Turns) -> Layout | Turns:
         """Return the layout by which its records are read. A subclass may change the one that the columns suggest."""
@@ -126,7 +136,7 @@ class OpenFile:
         return f"{'row' if self.sheet else 'line'} {line}" if line else f"record {number}"
 
     def with_records(self, document: Document, place: str, read: Container[str], *records: Record) -> Document:
-        """Return a document with its place, its other columns and its side; at a protected site, with its `records`.
+        """Return a document with its place, and with the other columns and the side of its `records`.
 
         `read`: the columns of which it is made. Of several records, the first value of each other column counts, and
         one that is held out takes the others with it.
@@ -137,10 +147,9 @@ class OpenFile:
             if own := others_of(record, read):
                 others = own | others if others else own
                 side = side if side in HELD_OUT else self._side_of(own) or side
-        whole = records if self.rules.rows_apart else ()
         if isinstance(document, Chat):
-            return replace(document, place=place, records=whole, others=others, side=side)
-        return RecordText.of(document, place, others, side, whole) if others or whole else document
+            return replace(document, place=place, others=others, side=side)
+        return RecordText.of(document, place, others, side) if others else document
 
     def _side_of(self, others: Record) -> Side:
         if not any(map(may_hold_sides, others)):
@@ -172,7 +181,11 @@ class OpenFile:
 
     def text(self) -> Iterator[str]:
         """Yield its text in parts, with LF line ends."""
-        return decode(self.name, self.blocks(), self.encoding)
+        parts = decode(self.name, self.blocks(), self.encoding)
+        if not self.rules.rows_apart:
+            return parts
+        check_stateless(self.name, self.encoding, known_encoding(self.config.encoding))
+        return map(without_marks, parts)
 
     def whole_lines(self) -> Iterator[tuple[int, str]]:
         """Yield its text in parts that end with a line, each with the number of its first line."""

@@ -59,7 +59,12 @@ class Wording:
     @property
     def columns(self) -> list[str]:
         """The columns that it reads."""
-        return [column for part in self.parts if isinstance(part, _Field) for column in part.path.columns]
+        return [column for path in self.paths for column in path.columns]
+
+    @property
+    def paths(self) -> list[ColumnPath]:
+        """The values that it reads."""
+        return [part.path for part in self.parts if isinstance(part, _Field)]
 
     def text(self, record: Record) -> str:
         """Return the text for a record; "" if all its values are empty. Raises ValueError."""

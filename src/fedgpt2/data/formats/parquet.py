@@ -42,7 +42,7 @@ def _read(file: OpenFile) -> Iterator[Sequence[Document]]:
                 yield from table_documents(file, table.schema_arrow, beginning, partial(_batches, table, _BATCH_ROWS))
         except MemoryError:  # pyarrow's own is also an ArrowException
             raise
-        except (pyarrow.ArrowException, OSError, ValueError, LookupError) as error:
+        except (pyarrow.ArrowException, OSError, ValueError, LookupError, OverflowError) as error:
             raise UnreadableTextError(f"{file.name}: not a parquet file, or damaged ({first_line(error)})") from error
 
 

@@ -1,5 +1,6 @@
 """Make a document of each record of a file: a text, or a conversation. What a record has beside it is counted."""
 
+import io
 import tempfile
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import chain, count, islice, repeat, starmap
@@ -9,12 +10,12 @@ from msgspec.structs import replace
 
 from fedgpt2.data.formats.chat_exports import records_in
 from fedgpt2.data.formats.column_names import USUAL_NAMES
-from fedgpt2.data.formats.columns import SAMPLE_ROWS, check_marks, choose_column, find_layout
+from fedgpt2.data.formats.columns import SAMPLE_ROWS, choose_column, find_layout
 from fedgpt2.data.formats.layout_choice import worded_layout
 from fedgpt2.data.formats.layouts import Layout, Turns
 from fedgpt2.data.formats.message_trees import Roots, branches
 from fedgpt2.data.formats.messages import joined, role_of
-from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile
+from fedgpt2.data.formats.open_file import Document, FileRow, Numbered, OpenFile
 from fedgpt2.data.formats.other_columns import others_of
 from fedgpt2.data.formats.record_values import Columns, Record, as_text, is_missing
 from fedgpt2.data.formats.single_messages import Conversations, Turn, position_of
@@ -41,8 +42,8 @@ _Place = tuple[int, int]  # the number of a record and of its line, from 1; the 
 def documents_of(file: OpenFile, batches: Iterable[Sequence[object]]) -> Iterator[list[Document]]:
     """Yield the documents of JSON records: objects, strings or lists of messages. Raises UnreadableTextError."""
     rest = _placed(batches)
-    if not file.config.column:
-        rest = ([(place, each) for place, record in batch for each in records_in(record)] for batch in rest)
+    if not file.config.column or file.rules.rows_apart:
+        rest = ([(place, each) for place, record in batch for each in _unfolded(file, place, record)] for batch in rest)
     for placed in rest:
         batch = list(placed)
         if len(batch) < SAMPLE_ROWS:  # the last line of a short file comes in a batch of its own
@@ -63,6 +64,25 @@ def conversations_of(
     read = frozenset(layout.columns)
     for batch in _placed(batches):
         yield [_conversation(file, layout, place, row, read) for place, row in batch]
+
+
+def conversation_of(file: OpenFile, layout: Layout | Turns, rows: Sequence[Record]) -> Document:
+    """Return the conversation of one row, or of the messages with one id. Raises UnreadableTextError."""
+    if isinstance(layout, Layout):
+        return _conversation(file, layout, (1, 0), rows[0], layout.columns)
+    batches = _by_id(file, layout, _placed([rows]), is_one=True)
+    documents = [document for batch in batches for document in batch]
+    if len(documents) > 1:
+        raise _without_ids(file)
+    return documents[0] if documents else ""
+
+
+def _unfolded(file: OpenFile, place: _Place, record: object) -> list[object]:
+    """Return the rows that a JSON value holds; at a protected site, tell them to `file`."""
+    rows = [record] if file.config.column else records_in(record, keeps_keys=file.rules.rows_apart)
+    if file.rules.rows_apart:
+        file.rows += [FileRow(file.place(*place), row, place[0] if len(rows) > 1 else 0) for row in rows]
+    return rows
 
 
 def _placed(batches: Iterable[Sequence[_Record]]) -> Iterator[Iterable[tuple[_Place, _Record]]]:
@@ -116,7 +136,7 @@ class _Reader:
             return _bare(self._file, place, record)
         file, how = self._file, self._first
         if isinstance(how, str) and (text := record.get(how)) and isinstance(text, str):  # the usual case, kept fast
-            if len(record) == 1 and not file.rules.rows_apart:
+            if len(record) == 1:
                 return text
         elif isinstance(how := how if self._fixed else self._own(record), Layout):
             read = how.columns
@@ -145,7 +165,7 @@ class _Reader:
         alike = [row for row in rows if None not in row]
         columns = {name: [*columns[name], *(row[i] for row in alike)] for i, name in enumerate(columns)}
         if isinstance(self._first, Layout) and self._first.wordings:
-            return check_marks(self._file, worded_layout(self._first.wordings, columns))
+            return worded_layout(self._first.wordings, columns)
         if isinstance(layout := find_layout(self._file, columns), Layout):
             return layout
         if usual and not self._file.config.column:
@@ -228,23 +248,33 @@ def _grouped(
     file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]]
 ) -> Iterator[list[Document]]:
     """Join single messages to conversations."""
-    return _by_id(file, layout, batches) if layout.group or layout.parent else _by_roles(file, layout, batches)
+    if layout.group or layout.parent:
+        return _by_id(file, layout, batches)
+    if file.rules.rows_apart:
+        raise _without_ids(file)
+    return _by_roles(file, layout, batches)
+
+
+def _without_ids(file: OpenFile) -> UnreadableTextError:
+    return UnreadableTextError(
+        f"{file.name}: has a message in each row, so a protected site needs the id of each one's conversation; "
+        "add a column conversation_id"
+    )
 
 
 def _by_id(
-    file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]]
+    file: OpenFile, layout: Turns, batches: Iterable[Iterable[tuple[_Place, Record]]], *, is_one: bool = False
 ) -> Iterator[list[Document]]:
+    """Join messages by their ids. `is_one`: whether they are one conversation, which is small and may have one role."""
     rows = count()
     read = frozenset(layout.columns)
-    records: list[Record] = []  # only for a protected site
 
     def document(turns: Sequence[Turn], changes: set[str]) -> Document:
         file.changes.update(sorted(changes))
         chat = Chat(joined(message for turn in turns for message in turn.messages))
-        rows = (records[turn.row] if records else turn.others for turn in turns)
-        return file.with_records(chat, turns[0].place, read, *rows)
+        return file.with_records(chat, turns[0].place, read, *(turn.others for turn in turns))
 
-    with tempfile.TemporaryFile() as spare:
+    with io.BytesIO() if is_one else tempfile.TemporaryFile() as spare:
         conversations = Conversations(spare, layout.order)
         roots = Roots()
         for batch in batches:
@@ -259,9 +289,8 @@ def _by_id(
                         conversations.add(layout.conversation(record) if layout.group else roots.of(turn), turn)
                     except ValueError as error:
                         raise _refusal(file, place, error) from error
-                    records += [record] * file.rules.rows_apart
             yield []  # a trial reads only the beginning of a file
-        if len(conversations.roles) == 1:
+        if len(conversations.roles) == 1 and not is_one:
             raise _one_role(file, layout, f"all rows have the role {min(conversations.roles)[:40]}")
         documents = starmap(document, _branches(file, conversations))
         yield from iter(lambda: list(islice(documents, _BATCH_CONVERSATIONS)), [])

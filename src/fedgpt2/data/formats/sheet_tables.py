@@ -1,12 +1,12 @@
 """Find the table in a sheet, and read it. What is hidden, and notes beside the table, are left out and counted."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Container, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 
-from fedgpt2.config.data import NO_FILES, NO_PERSON
-from fedgpt2.data.formats import layout_choice
+from fedgpt2.config.data import NO_FILES
+from fedgpt2.data.formats import framing, layout_choice
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.column_paths import has_columns
 from fedgpt2.data.formats.columns import SAMPLE_ROWS
@@ -63,6 +63,8 @@ def read_sheet(file: OpenFile, lines: Iterable[Line], hidden_columns: frozenset[
     if not first:
         return
     table = _table(first, file.config.wanted)
+    if file.rules.rows_apart:
+        table = _named_part(table)
     file.changes[_ABOVE] += table.titles
     yield [""] * table.titles
     if not (file.config.wanted or table.is_named("")):
@@ -73,6 +75,19 @@ def read_sheet(file: OpenFile, lines: Iterable[Line], hidden_columns: frozenset[
         header = [table.header.cells.get(column, "") for column in table.names]
     rows = _rows(file, table, chain(table.sample, shown))
     yield from documents_of_rows(file, [*table.names.values()], header, rows)
+    if file.rules.rows_apart:  # comes last, since a refusal of the columns has better advice
+        place = framing.header_among([[*line.cells.values()] for line in first], file.config)
+        if not table.header or place != table.titles:
+            raise framing.unsure_header(file, has_header=bool(table.header))
+
+
+def _named_part(table: SheetTable) -> SheetTable:
+    """Return a table without the columns that have no name, since their values have made them a part of it."""
+    if not table.header:
+        return table
+    cells = {column: with_line_feeds(text) for column, text in sorted(table.header.cells.items()) if text.strip()}
+    numbered = column_names({column - min(cells) + 1: text for column, text in cells.items()})
+    return replace(table, names=dict(zip(cells, numbered, strict=True)))
 
 
 def _shown(lines: Iterable[Line], hidden_columns: frozenset[int], changes: Counter[str]) -> Iterator[Line]:
@@ -85,7 +100,7 @@ def _shown(lines: Iterable[Line], hidden_columns: frozenset[int], changes: Count
             hidden = {column: text for column, text in line.cells.items() if column in hidden_columns}
             cells = {column: text for column, text in line.cells.items() if column not in hidden}
             changes[_HIDDEN_CELLS] += len(hidden)
-            line = Line(line.number, cells, hidden_cells=hidden)
+            line = line._replace(cells=cells, hidden_cells=hidden)
         if "".join(line.cells.values()).strip():
             yield line
 
@@ -127,11 +142,10 @@ def _check_hidden(file: OpenFile, header: Line, columns: Columns) -> None:
                 f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but may hold rows out; unhide "
                 f"it, or if it does not, add --data.held_out {NO_FILES}"
             )
-        person = file.config.person.strip()
-        if file.rules.rows_apart and name and name not in columns and person.casefold() in ("", name.casefold()):
+        person = file.config.person_column.strip()
+        if file.rules.rows_apart and name and name not in columns and person.casefold() == name.casefold():
             raise UnreadableTextError(
-                f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, and may name persons; unhide "
-                f"it, or if it does not, add --data.person {NO_PERSON}"
+                f"{file.name}: its column {column_name(column)}, {name[:40]}, is hidden, but names persons; unhide it"
             )
 
 
@@ -152,7 +166,11 @@ def _rows(file: OpenFile, table: SheetTable, lines: Iterable[Line]) -> Rows:
     columns, blanks, inside = [*table.names], [""] * len(table.names), frozenset(table.names)
     turns = None if file.config.wanted else layout_choice.turns_of(table.columns)
     order = turns.order if turns else ""
-    for number, cells, _, _ in lines:
+    ids = {file.config.person_column.strip().casefold(), turns.group.casefold() if turns else ""}
+    for line in lines:
+        number, cells = line.number, line.cells
+        if file.rules.rows_apart:
+            _tell_strays(file, table, line, ids)
         row: Row = [*map(cells.get, columns, blanks)]
         if not inside.issuperset(cells):
             file.changes[_BESIDE] += sum(1 for column, text in cells.items() if column not in inside and text.strip())
@@ -163,6 +181,21 @@ def _rows(file: OpenFile, table: SheetTable, lines: Iterable[Line]) -> Rows:
                 row = [*_plain(file, table, number, row, order)]
                 break
         yield number, row
+
+
+def _tell_strays(file: OpenFile, table: SheetTable, line: Line, ids: Container[str]) -> None:
+    """Tell `file` of the cells of a row that are outside the table, or that it shares with the row above.
+
+    `ids`: the columns that name units. A merged cell in one of these lies within one unit.
+    """
+    hidden_names = (table.header and table.header.hidden_cells) or {}
+    for column, text in (line.cells | (line.hidden_cells or {})).items():
+        if column not in table.names and text.strip():
+            file.outside[hidden_names.get(column, "").strip() or f"column {column_name(column)}"] += 1
+    for column in line.copied:
+        if (name := table.names.get(column)) and name.casefold() not in ids:
+            fault = "is merged with the one above, but a protected site reads each row by itself; unmerge and fill them"
+            file.unusable.setdefault(name, _refusal(file, column, line.number, Unusable("", fault)))
 
 
 def _plain(file: OpenFile, table: SheetTable, number: int, row: Row, order: str) -> Iterator[str]:

@@ -7,9 +7,9 @@ from operator import itemgetter
 
 from fedgpt2.data.formats.columns import SAMPLE_ROWS, choose_column, find_layout
 from fedgpt2.data.formats.headers import Row
-from fedgpt2.data.formats.open_file import Document, Numbered, OpenFile
+from fedgpt2.data.formats.open_file import Document, FileRow, Numbered, OpenFile
 from fedgpt2.data.formats.records import conversations_of
-from fedgpt2.data.formats.split_column import is_split_column
+from fedgpt2.data.formats.split_column import is_split_column, may_hold_sides
 
 _BATCH_CHARACTERS = 1 << 20
 _CELL_BYTES = 50  # of a string beside its characters
@@ -43,7 +43,7 @@ def documents_of_rows(file: OpenFile, names: Row, header: Row, rows: Rows) -> It
     read = [choose_column(file, columns)]
     column = names.index(read[0])
     for batch in _counted(file, batches, names, read):
-        if len(names) > 1 or file.rules.rows_apart:
+        if len(names) > 1:
             yield [
                 file.with_records(row[column], file.place(0, line), read, dict(zip(names, row, strict=False)))
                 for row, line in zip(batch, batch.lines, strict=True)
@@ -77,9 +77,14 @@ def _counted(
     """
     others = {name: place for place, name in enumerate(names) if name not in read}
     needed = {*read, *(name for name in names if name.casefold() == file.config.person_column.casefold())}
-    needed.update(() if file.config.held_out else filter(is_split_column, names))
+    needed.update(
+        () if file.config.held_out else filter(may_hold_sides if file.rules.rows_apart else is_split_column, names)
+    )
     for batch in batches:
         if refusal := next((fault for name, fault in file.unusable.items() if name in needed), None):
             raise refusal
         file.unread.update({name: sum(1 for row in batch if row[place]) for name, place in others.items()})
+        if file.rules.rows_apart:
+            for line, row in zip(batch.lines, batch, strict=True):
+                file.rows.append(FileRow(file.place(0, line), dict(zip(names, row, strict=False)), has_only_text=True))
         yield batch

@@ -5,16 +5,17 @@ from itertools import count, repeat
 from typing import Any
 
 from fedgpt2.data.formats.arrow_batches import long_row, sample_of, small_parts
-from fedgpt2.data.formats.arrow_values import ArrowValues, stored_values, without_nulls
+from fedgpt2.data.formats.arrow_values import ArrowValues, without_nulls
 from fedgpt2.data.formats.column_names import USUAL_NAMES
 from fedgpt2.data.formats.columns import (
     check_one_reading,
     choose_column,
+    detectable,
     find_layout,
     may_have_answers,
 )
 from fedgpt2.data.formats.messages import SPEAKERS
-from fedgpt2.data.formats.open_file import LONGEST, Document, OpenFile, too_long
+from fedgpt2.data.formats.open_file import LONGEST, Document, FileRow, OpenFile, too_long
 from fedgpt2.data.formats.other_columns import is_bulk
 from fedgpt2.data.formats.record_values import Columns, Record, as_text
 from fedgpt2.data.formats.records import conversations_of
@@ -39,7 +40,7 @@ def table_documents(
     strings = [*filter(table.has_strings, kinds)]
     wanted = [file.config.column] if file.config.wanted else USUAL_NAMES  # of two with usual names, `content`
     named = [name for name in wanted if name in strings or kinds.get(name, "").endswith("binary")][:1]
-    if not file.config.wanted and may_have_answers(kinds):
+    if not file.config.wanted and (may_have_answers(kinds) or (file.rules.rows_apart and file.config.person_column)):
         named = []
     first = table.sample([*dict.fromkeys([*strings, *filter(table.may_tell_roles, kinds)])] if named else list(kinds))
     layout = None if named and file.config.column else find_layout(file, first)
@@ -49,6 +50,7 @@ def table_documents(
     if layout:
         yield from conversations_of(file, layout, table.records(layout.columns))
         return
+    first = detectable(file, first)
     shown = {name if name in strings else f"{name} ({kinds[name]})": values for name, values in first.items()}
     if not file.config.column:
         check_one_reading(file, first)
@@ -101,9 +103,7 @@ class _Table:
                 texts = [*map(as_text, self._values.of(column, batch.column(0)))]
             else:
                 texts = [text or "" for text in batch.column(0).cast("large_string").to_pylist()]
-            if file.rules.rows_apart:
-                yield [*map(file.with_records, texts, places, repeat(read), self._stored_rows(batch))]
-            elif batch.num_columns > 1:
+            if batch.num_columns > 1:
                 rows = without_nulls(self._columns(batch.drop_columns(read), read))
                 yield [*map(file.with_records, texts, places, repeat(read), rows)]
             else:
@@ -115,31 +115,33 @@ class _Table:
             try:
                 columns[name] = self._values.of(name, array)
             except (ValueError, OverflowError):  # such as a date after the year 9999
-                if name in read or may_name_sides(name) or self._file.rules.rows_apart:
+                if name in read or may_name_sides(name):
                     raise
                 columns[name] = [None] * len(array)  # nothing is learnt from it, so the file is good without it
         return columns
 
-    def _stored_rows(self, batch: Any) -> Sequence[Record]:  # noqa: ANN401
-        """Return the rows of texts as a protected site knows them in its account: classes are numbers, but sides."""
-        columns = {}
-        for name, array in zip(batch.schema.names, batch.columns, strict=True):
-            is_decoded = may_name_sides(name) or self.kinds[name] == "float"
-            columns[name] = self._values.of(name, array) if is_decoded else stored_values(array)
-        return without_nulls(columns)
+    def _tell_rows(self, batch: Any) -> None:  # noqa: ANN401
+        """Tell the rows of a batch to the file, with all columns in the order of the schema."""
+        file = self._file
+        for row in self._values.rows(batch.select([*self.kinds])):
+            file.rows.append(FileRow(file.place(len(file.rows) + 1), row))
 
     def _counted(self, read: Sequence[str]) -> Iterator[Any]:
         """Yield batches of the columns `read` and then of the wanted others, whose rows are counted as left out."""
         others = [name for name in self.kinds if name not in read]
         for batch in small_parts(self._file, self._batches([*read, *filter(self._is_wanted, others)])):
             self._file.unread.update(dict.fromkeys(others, batch.num_rows))
+            if self._file.rules.rows_apart:
+                self._tell_rows(batch)
             yield batch
 
     def _is_wanted(self, name: str) -> bool:
         """Whether a column that is not read is decoded all the same, since it has no pictures or other bulk."""
         kind, file = self.kinds[name], self._file
+        if file.rules.rows_apart:
+            return True
         if "binary" not in kind:
-            return file.rules.rows_apart or "list" not in kind or not any(map(is_bulk, self.sample([name])[name]))
+            return "list" not in kind or not any(map(is_bulk, self.sample([name])[name]))
         if name.strip().casefold() == file.config.person_column.strip().casefold():
             return True
         values = () if _is_nested(kind) else self.sample([name]).get(name, ())

@@ -20,6 +20,7 @@ from fedgpt2.data.formats.sheets.cells import ChosenSheet, Grid, Line, Sheet
 from fedgpt2.data.formats.sheets.markup import LongTextError
 from fedgpt2.data.formats.sheets.names import Place, named_sheets
 from fedgpt2.errors import Remedy, UnreadableTextError
+from fedgpt2.terminal import shell_flags
 
 _SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 _DESCRIBING = re.compile(  # names of sheets that tell of the others
@@ -112,7 +113,10 @@ def choose(
     if len(read) > 1:
         found = {name: first_table(*_content(file, sheets[name].grid), config.wanted) for name in read}
         tables = {name: table for name, table in found.items() if table}
-        reasons |= dict.fromkeys(_notes(file, tables, named), "no table like the others")
+        notes = _notes(file, tables, named)
+        if file.rules.rows_apart and len(tables) > 1:
+            _check_by_names(file, [name for name in tables if name not in named], notes, [*tables])
+        reasons |= dict.fromkeys(notes, "no table like the others")
         # A sheet whose rows are all hidden is read only to count them.
         has_values = [name for name in read if name in tables or next(_content(file, sheets[name].grid)[0], None)]
         read = [name for name in has_values if name not in reasons]
@@ -140,6 +144,15 @@ def _notes(file: OpenFile, tables: Mapping[str, SheetTable], named: Sequence[str
             ],
         )
     return others
+
+
+def _check_by_names(file: OpenFile, unnamed: Sequence[str], notes: Sequence[str], tables: Sequence[str]) -> None:
+    """Raise UnreadableTextError unless the names of the `unnamed` sheets alone tell which of them are the `notes`."""
+    if {*notes} != {*filter(_DESCRIBING.fullmatch, unnamed)}:
+        flag = shell_flags({"--data.sheet": ",".join(name for name in tables if name not in notes)})
+        raise UnreadableTextError(
+            f"{file.name}: a protected site does not choose sheets by their rows; name them, as with {flag}"
+        )
 
 
 def _read(file: OpenFile) -> Iterator[Batch]:

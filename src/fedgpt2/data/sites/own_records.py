@@ -3,29 +3,34 @@
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import groupby, zip_longest
 from typing import NamedTuple
 
 import msgspec
 
 from fedgpt2.config import DataSource
 from fedgpt2.config.data import NO_FILES, NO_PERSON
-from fedgpt2.data.files.held_out_files import splits_in
+from fedgpt2.data.files.held_out_files import separate_splits
 from fedgpt2.data.files.held_out_names import Split
 from fedgpt2.data.files.opening import check_files, how_read, opened_file, with_sheets
 from fedgpt2.data.formats import FORMATS, format_of
 from fedgpt2.data.formats.encodings import with_line_feeds
-from fedgpt2.data.formats.open_file import Document, LongDocument, OpenFile, is_marked_held_out
+from fedgpt2.data.formats.framing import FORMAT_OF_SUFFIX
+from fedgpt2.data.formats.lone_records import message_ids
+from fedgpt2.data.formats.open_file import Document, Format, LongDocument, OpenFile
 from fedgpt2.data.preparation.rendering import without_surrogates
 from fedgpt2.data.preparation.user_files import Files
 from fedgpt2.data.reading_report import Account
 from fedgpt2.data.sites.persons import person_of
 from fedgpt2.data.sites.sealed_set import PERSON, Record, SealedSet, seal
-from fedgpt2.errors import CorpusError, UsageError
+from fedgpt2.data.sites.separate_records import separate_records
+from fedgpt2.errors import CorpusError, UnreadableTextError, UsageError
 from fedgpt2.model.chat.messages import Chat, Use
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.terminal import escaped
 
-_TABLES = (".csv", ".tsv", ".tab", ".json", ".jsonl", ".ndjson")
+_NAME_COLUMNS = "name its columns with --data.column, or with --data.question and --data.answer"
+_ORDER_MESSAGES = "give each conversation an id of its own, and number its messages in a column turn"
 _MARKED = "records are held out, as they are marked as test or validation data; --data.held_out none ignores that"
 _SHOWN_COLUMNS = 12
 
@@ -68,6 +73,8 @@ class OwnRecords:
 def read_records(config: DataSource) -> OwnRecords:
     """Read the files that `config` names. Raises CorpusError, UnitNotNamedError or another UsageError."""
     files = Files.of(config, lambda _share: None)
+    if files.listing.doubt:
+        raise UnreadableTextError(f"{config.source}: {files.listing.doubt}")
     rules = replace(files.rules, template=plain_template(), rows_apart=True)
     check_files(files.listing, files.config, rules)
     listing, _ = with_sheets(files.listing, files.config, rules)
@@ -75,42 +82,114 @@ def read_records(config: DataSource) -> OwnRecords:
     readings: Counter[str] = Counter()
     unread: Counter[str] = Counter()
     changes: Counter[str] = Counter()
-    for listed, split in zip(listing.files, splits_in(listing, files.config), strict=True):
+    has_text_file = False
+    for listed, split in zip(listing.files, separate_splits(listing, files.config), strict=True):
         with opened_file(listing, listed, files.config, rules, lambda _size: None) as file:
-            entries += _entries(file, is_held_out=split is not Split.TRAIN)
-            readings[how_read(file, format_of(file))] += 1
-            unread += file.unread
+            kind = format_of(file)
+            if kind is FORMATS["tokens"]:
+                raise CorpusError(
+                    f"{file.name}: a protected site reads no tokens; name the text that they were made from"
+                )
+            is_text = kind is FORMATS["text"]
+            has_text_file |= is_text
+            suffix = f" of {file.name}" if len(listing.files) > 1 else ""
+            for entry in _of_text(file, suffix) if is_text else _of_table(file, kind, suffix, unread):
+                entries.append(entry if split is Split.TRAIN else entry._replace(is_held_out=True))
+            readings[how_read(file, kind)] += 1
+            unread += file.outside
             changes += file.changes
-    person = config.person_column.casefold()
-    further = {name: count for name, count in unread.items() if name.casefold() != person}
+    if config.record and not has_text_file:
+        raise UsageError(f"--data.record {config.record}: {config.source} has no text file; leave that flag out")
+    person = config.person_column.strip().casefold()
+    further = {name: count for name, count in unread.items() if name.strip().casefold() != person}
     if further and not config.person:
         raise UnitNotNamedError(config.source, list(further))
     account = Account(readings=readings, unread=further, changes=changes)
     # Only a flag ends the draws. If the files could, one record would decide the side of all others.
-    return OwnRecords(
-        entries, PERSON if person else config.record or "record", config.held_out in ("", NO_FILES), account
-    )
+    return OwnRecords(entries, _noun(config, entries), config.held_out in ("", NO_FILES), account)
 
 
-def _entries(file: OpenFile, *, is_held_out: bool) -> Iterator[Entry]:
-    config = file.config
-    kind = format_of(file)
-    if kind is FORMATS["text"] and config.format and file.suffix in _TABLES:
+def _noun(config: DataSource, entries: Sequence[Entry]) -> str:
+    """Return what a unit is. Raises CorpusError if one record could change that."""
+    if config.person_column:
+        return PERSON
+    of_messages = {bool(entry.rows and message_ids(entry.rows[0], config)) for entry in entries}
+    if len(of_messages) > 1:
         raise CorpusError(
-            f"{file.name}: a protected site keeps a budget for each record, so it does not read a table as plain "
-            "text; leave out --data.format, and name the text with --data.column"
+            f"{config.source} has both messages in rows and other records, but a protected site has one kind of unit; "
+            "write each conversation as one record, or name the persons with --data.person"
         )
-    for batch in kind.read(file):
-        for document in ["".join(batch.parts)] if isinstance(batch, LongDocument) else batch:
-            rows = getattr(document, "records", ())
-            place = getattr(document, "place", "")
-            record = Record(_content(document), file.has_reasoning, place)
-            if not record.content:
-                continue
-            person = person_of(rows, config.person_column, f"{file.name}: {place}") if config.person_column else ""
-            is_marked = is_marked_held_out(document) and not config.held_out
-            file.changes[_MARKED] += is_marked
-            yield Entry(record, person, is_held_out or is_marked, rows)
+    return config.record or ("conversation" if True in of_messages else "record")
+
+
+def _of_text(file: OpenFile, suffix: str) -> Iterator[Entry]:
+    """Yield a text file as one record, or as `--data.record` says. `suffix`: the end of each place."""
+    config = file.config
+    if config.person_column:
+        raise UsageError(
+            f"--data.person {config.person}: {file.name} is plain text, which has no columns; "
+            "write its records as a table with that column, or leave that flag out"
+        )
+    if file.suffix in FORMAT_OF_SUFFIX:
+        raise CorpusError(
+            f"{file.name}: a protected site does not read a table as plain text, since its rows are the records; "
+            "leave out --data.format, and name the text with --data.column"
+        )
+    if config.record:
+        parts = []
+        numbered = enumerate("".join(file.text()).split("\n"), 1)
+        for has_text, run in groupby(numbered, lambda each: bool(each[1].strip())):
+            lines = [(f"line {number}{suffix}", line) for number, line in run if has_text]
+            if lines and config.record == "paragraph":
+                lines = [(lines[0][0], "\n".join(line for _, line in lines))]
+            parts += lines
+    else:
+        parts = [(file.name, "".join(file.text()))]
+    for place, text in parts:
+        if content := _content(text):
+            yield Entry(Record(content, place=place), "", is_held_out=False, rows=())
+
+
+def _of_table(file: OpenFile, kind: Format, suffix: str, unread: Counter[str]) -> list[Entry]:
+    """Return the records of a table or a JSON file, and count their `unread` columns. `suffix`: the end of a place."""
+    config = file.config
+    usual = [document for batch in kind.read(file) if not isinstance(batch, LongDocument) for document in batch]
+    entries: list[Entry] = []
+    units: dict[int, object] = {}  # of the JSON values that hold several rows
+    for rows, lone in separate_records(file):
+        unread.update(lone.unread)
+        if not (content := _content(lone.document)):
+            continue
+        where = f"{file.name}: {rows[0].place}"
+        values = [row.value for row in rows if isinstance(row.value, dict)]
+        person = person_of(values, config.person_column, where) if config.person_column else ""
+        unit = person or len(entries)
+        if any(row.origin and units.setdefault(row.origin, unit) != unit for row in rows):
+            raise UnreadableTextError(
+                f"{where} holds several records, which would be protected apart; name with --data.person a key that "
+                "they share, or write each as a record of its own"
+            )
+        is_marked = lone.is_held_out and not config.held_out
+        file.changes[_MARKED] += is_marked
+        entries.append(Entry(Record(content, lone.has_reasoning, rows[0].place + suffix), person, is_marked, values))
+    if not config.wanted:
+        _check_as_usual(file, entries, usual)
+    return entries
+
+
+def _check_as_usual(file: OpenFile, entries: Sequence[Entry], usual: Sequence[Document]) -> None:
+    """Raise UnreadableTextError unless the records are the documents that the detected layout gives.
+
+    The guarantee does not need this. But the owner is shown that layout, and a guess from one record is often wrong.
+    """
+    for entry, content in zip_longest(entries, filter(None, map(_content, usual))):
+        if entry is None or entry.record.content != content:
+            is_message = entry and entry.rows and message_ids(entry.rows[0], file.config)
+            raise UnreadableTextError(
+                f"{file.name}: {entry.record.place.partition(' of ')[0] if entry else 'a record at its end'} is read "
+                "otherwise by itself than among the others, which a protected site does not allow; "
+                f"{_ORDER_MESSAGES if is_message else _NAME_COLUMNS}"
+            )
 
 
 def _content(document: Document) -> str | Chat:

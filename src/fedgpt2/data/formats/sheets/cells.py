@@ -47,6 +47,7 @@ class Line(NamedTuple):
     cells: dict[int, str]  # column, from 1 -> its text, which is empty only if the cell's format hides the value
     is_hidden: bool = False
     hidden_cells: dict[int, str] | None = None  # those of hidden columns, once they are taken out of `cells`
+    copied: tuple[int, ...] = ()  # the columns whose text is that of a merged cell which begins in a row above
 
 
 class Merged(NamedTuple):
@@ -77,7 +78,10 @@ class Grid(NamedTuple):
                 area = waiting.pop()
                 begun[area] = line.cells.get(area.left) if area.top == line.number else None
             begun = begun and {area: text for area, text in begun.items() if area.bottom >= line.number}
-            yield line._replace(cells=_covered(line.cells, begun)) if begun else line
+            if begun:
+                copied = tuple(area.left for area, text in begun.items() if text and area.top < line.number)
+                line = line._replace(cells=_covered(line.cells, begun), copied=copied)
+            yield line
 
 
 def _covered(cells: dict[int, str], areas: dict[Merged, str | None]) -> dict[int, str]:
