@@ -26,7 +26,7 @@ TABLES = (
     "cost REAL NOT NULL DEFAULT 0, earlier_cost REAL NOT NULL DEFAULT 0)",
     "CREATE TABLE IF NOT EXISTS site_runs (run TEXT PRIMARY KEY, terms TEXT, key BLOB, data_set TEXT, unit TEXT, "
     "sealed TEXT, counted TEXT, count BLOB, schedule BLOB, sizes BLOB, weight REAL, step_cost REAL, "
-    "paid REAL NOT NULL DEFAULT 0, misses INTEGER NOT NULL DEFAULT 0, first_loss REAL)",
+    "paid REAL DEFAULT 0, misses INTEGER DEFAULT 0, reading_misses INTEGER DEFAULT 0, first_loss REAL)",
     "CREATE TABLE IF NOT EXISTS steps (run TEXT, step INTEGER, digest TEXT, PRIMARY KEY (run, step)) WITHOUT ROWID",
 )
 _ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much to spare

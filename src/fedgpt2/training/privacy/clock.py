@@ -35,20 +35,20 @@ class Clock:
     silence: Callable[[], AbstractContextManager[object]] = nullcontext  # in which the site responds to nothing
 
     @contextmanager
-    def until(self, seconds: Callable[[], float], check: Check, *, learns: bool = True) -> Iterator[None]:
+    def until(self, seconds: Callable[[], float], check: Check, misses: str = "misses") -> Iterator[None]:
         """Leave the context at a deadline: `seconds()` after it was entered, unless the work is late.
 
         `check`: raises to end the wait; within the silence, only the site's owner can cause that.
-        `learns`: False for work that each start does only once, and whose time says nothing of that of a step.
+        `misses`: the record's column for this kind of work.
         """
-        factor = stretch(self.record["misses"]) if learns else 1.0
+        factor = stretch(self.record[misses])
         with self.silence():
             check()
             began = time.monotonic()
             yield
             allowed = factor * seconds()
             if time.monotonic() - began > allowed:
-                self.record.store(misses=self.record["misses"] + learns)
+                self.record.store(**{misses: self.record[misses] + 1})
                 allowed *= LATER ** math.ceil(math.log((time.monotonic() - began) / allowed, LATER))
             wait(began + allowed, check)
 

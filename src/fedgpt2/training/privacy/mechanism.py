@@ -1,6 +1,6 @@
 """DP-SGD with correlated noise at one site. Only `count` and `step` return bytes that depend on its units. Blocking.
 
-Whatever the host orders, one unit changes the count by at most 1, the sizes by a vector of at most the norm √3, and in
+Whatever the host orders, one unit changes the count by at most 1, the sizes by a vector of at most the norm 2, and in
 one step of each epoch the sum by one of at most the norm 1. All three get Gaussian noise to that scale, and are paid
 for beforehand. No error depends on a unit: one that fails counts as zero. spec/privacy.md has the proof.
 """
@@ -74,7 +74,7 @@ class Mechanism:
         """Return the noised number of the units that train. The data set pays for it once; a repeat gets the same."""
         if not self._is_read:
             self._pace.try_out(model, check)
-            with self.clock.until(lambda: reading_seconds(self._count().rows), check, learns=False):
+            with self.clock.until(lambda: reading_seconds(self._count().rows), check, "reading_misses"):
                 for unit in self.sealed.units:
                     self._at_home(partial(self._read, unit), model.device)
                 self._at_home(self.home.show_units, model.device)

@@ -1,6 +1,5 @@
 """How large a site's units are, as histograms that take noise. They stay at home, and decide its deadlines."""
 
-import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -11,7 +10,7 @@ from fedgpt2.data.packing.examples import Example
 
 EDGES = 2.0 ** np.arange(14)
 CELLS = 3 * len(EDGES) + 1  # the units by their rows, by their tokens and by their targets; and the held-out ones
-SENSITIVITY = math.sqrt(3)
+SENSITIVITY = 2.0  # a marked copy of a record takes it out of the three histograms, and adds it to the held-out ones
 
 
 class Sizes(Struct, frozen=True):
