@@ -12,16 +12,12 @@ from fedgpt2.config import Gradient, Lora, MinerConfig, MinerSource, Model, Priv
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
 from fedgpt2.data.packing.examples import Example
 from fedgpt2.data.reading_rules import Reading
-from fedgpt2.data.sites.protected_rows import Row, Unit, Units
-from fedgpt2.data.sites.terms import Prepared
 from fedgpt2.errors import PeerError
 from fedgpt2.miner.answer_encoding import HonestEncoder
 from fedgpt2.miner.site.answers import Site, SiteCore
 from fedgpt2.miner.site.consent import Consent
 from fedgpt2.miner.site.corpus import SiteFiles
-from fedgpt2.miner.site.terms_review import Review
 from fedgpt2.miner.trainer import Trainer
-from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import build_network, random_weights
@@ -69,23 +65,6 @@ def random_rows(count, seed=0, lengths=(6, 30)):
     return [Example(draw.integers(200, size=size, dtype=np.uint16), np.arange(size) >= size * 2 // 3) for size in sizes]
 
 
-def made_up(units, *, are_persons=False):
-    """Return a `Review` of units that have these examples, by their keys. A unit may be a list; None has failed."""
-    examples = {key: each if isinstance(each, list) else [each] for key, each in units.items()}
-    rows = {
-        key: [Row(Chat([Message("user", f"{key} {number}")])) for number in range(len(each))]
-        for key, each in examples.items()
-    }
-    prepared = {
-        key: [
-            Prepared(row.content, example, left_out="" if example else "fail")
-            for row, example in zip(rows[key], each, strict=True)
-        ]
-        for key, each in examples.items()
-    }
-    return Review(Units([Unit(key, each) for key, each in rows.items()], are_persons), prepared)
-
-
 def flat(tensors):
     return torch.cat([each.flatten() for each in tensors])
 
@@ -101,7 +80,8 @@ class Served:
         data = MinerSource(own=str(file), cache=str(folder / "cache"), **reading)
         config = MinerConfig(data=data, privacy=Privacy(epsilon), gradient=Gradient(precision="fp32"))
         consent = Consent(folder, needs_protection=config.privacy.is_on)
-        self._site = Site(consent, SiteFiles(config, consent, folder, self.lines.append), folder, Reading())
+        files = SiteFiles(config, consent, folder, self.lines.append, is_host=True)  # whose owner agrees to any terms
+        self._site = Site(consent, files, folder, Reading())
         trainer = Trainer(CPU, build(config.gradient, CPU))
         self._core = SiteCore(trainer, OwnWeights(), FlatState(shape.schema()), self._site)
 

@@ -11,11 +11,11 @@ import pytest
 import torch
 
 from fedgpt2.errors import Refused
-from fedgpt2.miner.site import privacy_account, protected
 from fedgpt2.protocol.sites import Schedule, Terms
-from fedgpt2.training.privacy.accounting import cost_of
+from fedgpt2.training.privacy import account, clock, mechanism
+from fedgpt2.training.privacy.accounting import STEP_SHARE, cost_of
 from fedgpt2.training.privacy.noise import standard_deviation
-from tests.training.privacy.home import FIRST_EPOCH, SCHEDULE, Home
+from tests.training.privacy.home import FIRST_EPOCH, ROWS, SCHEDULE, Home
 from tests.training.privacy.site import adapted
 
 
@@ -42,7 +42,7 @@ def test_each_run_has_noise_of_its_own(home):
 
 def test_a_skipped_step_is_never_answered_and_leaves_the_next_its_whole_noise(home):
     answer = home.start().step(3)
-    expected = standard_deviation(SCHEDULE, 0.99 * cost_of(8.0)) * math.hypot(1.1, 0.6)
+    expected = standard_deviation(SCHEDULE, STEP_SHARE * cost_of(8.0)) * math.hypot(1.1, 0.6)
     assert float(answer.std()) == pytest.approx(expected, rel=0.08)
     for step in (1, 2, 0, 5):
         with pytest.raises(Refused):
@@ -50,12 +50,14 @@ def test_a_skipped_step_is_never_answered_and_leaves_the_next_its_whole_noise(ho
 
 
 @pytest.mark.parametrize("change", [{"steps_per_epoch": 4}, {"tied": (0.0,) * 4}, {"batch": 1e9}])
-def test_a_begun_run_keeps_its_schedule_and_its_terms(home, change):
+def test_a_begun_run_keeps_its_schedule_its_terms_and_its_units(home, change):
     home.start().step(1)
     with pytest.raises(Refused):
         home.step(2, msgspec.structs.replace(SCHEDULE, **change))
     with pytest.raises(Refused):
         home.start(terms=Terms(epsilon=100.0, epochs=2.0))
+    with pytest.raises(Refused):
+        home.start(rows=ROWS | {b"added": ROWS[b"other"]})
 
 
 def test_a_schedule_beyond_the_terms_or_with_noise_that_overflows_costs_nothing(home):
@@ -64,7 +66,7 @@ def test_a_schedule_beyond_the_terms_or_with_noise_that_overflows_costs_nothing(
     for schedule in (longer, exploding):
         with pytest.raises(Refused):
             home.start().step(1, schedule)
-    assert not any(home.spent().values())
+    assert not home.spent()
 
 
 def killed_at(line, work):
@@ -72,7 +74,7 @@ def killed_at(line, work):
     lines = itertools.count()
 
     def trace(frame, event, _argument):
-        if frame.f_code.co_filename not in (privacy_account.__file__, protected.__file__):
+        if frame.f_code.co_filename not in (account.__file__, clock.__file__, mechanism.__file__):
             return None
         if event == "line" and next(lines) == line:
             raise Killed
@@ -89,9 +91,9 @@ def killed_at(line, work):
 
 
 @pytest.mark.slow
-def test_a_kill_at_any_moment_leaves_each_row_charged_once_and_each_step_one_answer(home, tmp_path):
+def test_a_kill_at_any_moment_leaves_the_data_set_charged_once_and_each_step_one_answer(home, tmp_path):
     def first_steps():
-        sent.append(home.start().site.count())
+        sent.append(home.start().count())
         sent.append(home.step(1))
         sent.append(home.step(2))
         return True
@@ -102,13 +104,13 @@ def test_a_kill_at_any_moment_leaves_each_row_charged_once_and_each_step_one_ans
         sent = []
         is_through = killed_at(line, first_steps)
         if len(sent) > 1:
-            assert min(home.start().spent().values()) == pytest.approx(FIRST_EPOCH)
+            assert home.start().spent() == pytest.approx(FIRST_EPOCH)
         before, sent = sent, []
         home.change_weights()
         first_steps()
         assert before[:1] == sent[: len(before[:1])]
         assert all(map(torch.equal, before[1:], sent[1:]))
-        assert list(home.spent().values()) == pytest.approx([FIRST_EPOCH] * 2)
+        assert home.spent() == pytest.approx(FIRST_EPOCH)
         if is_through:
             break
     assert line > 100
@@ -120,7 +122,7 @@ def test_a_site_that_has_lost_a_part_of_its_record_answers_no_more(home, lost):
     home.step(2)
     home.close()
     if lost == "an answer":
-        next(home.folder.glob("miner/*/*/*1")).unlink()
+        next(home.folder.glob("miner/*/*1")).unlink()
     else:
         shutil.rmtree(home.folder / lost)
     for step in (1, 2, 3):
@@ -130,7 +132,7 @@ def test_a_site_that_has_lost_a_part_of_its_record_answers_no_more(home, lost):
 
 def test_an_answer_that_was_changed_on_the_disk_is_not_sent(home):
     home.start().step(1)
-    (file,) = home.folder.glob("miner/*/*/*")
+    (file,) = home.folder.glob("miner/*/*")
     file.write_bytes(file.read_bytes()[::-1])
     with pytest.raises(Refused):
         home.step(1)
