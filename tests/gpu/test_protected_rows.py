@@ -2,6 +2,7 @@
 
 import tempfile
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -11,7 +12,8 @@ import transformers
 
 from fedgpt2.data.packing.examples import padded
 from fedgpt2.model.network import build_network
-from fedgpt2.training.privacy import clipping
+from fedgpt2.training.privacy import clipping, pass_sizes
+from fedgpt2.training.privacy import row_gradients as passes
 from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.training.privacy.isolation import RowsApart
 from fedgpt2.training.privacy.row_gradients import ReplayedRows, joined, row_gradients
@@ -34,13 +36,28 @@ def models(folder, family, device="cuda:1", **sizes):
     here = adapted(base, 0.3)
     if device != REAL:
         second_device.install(kind=device.partition(":")[0])
+    else:  # these are the tests by which a release comes onto that list
+        passes.TESTED_TORCH += (".".join(torch.__version__.split(".")[:2]),)
     return here, build_network(here.shape, here.weights.to(device))
 
 
-def summed(clipper, model, rows):
-    result = clipper.sum(model, [[row] for row in rows], [1.0] * len(rows), lambda: None)
-    assert not result.failed
-    return flat(result.tensors.values())
+def summing(model, precision="fp32"):
+    """Return a function that gives the sum of some units, of which none may fail. A unit is a row, or a list."""
+    clipper = Clipper(model, precision, 32)
+
+    def summed(units):
+        result = clipper.sum(model, [each if isinstance(each, list) else [each] for each in units], lambda: None)
+        assert not result.faults
+        return flat(result.tensors.values())
+
+    return summed
+
+
+def passes_in(work):
+    """Return the number of passes in which `work` computes its rows."""
+    with patch.object(clipping, "padded", wraps=padded) as padding:
+        work()
+    return padding.call_count
 
 
 def use_memory_efficient_kernel():
@@ -80,11 +97,11 @@ def test_a_row_that_fills_a_sliding_window_reads_no_other_row(family):
         here, model = models(folder, family)
     use_memory_efficient_kernel()
     rows = random_rows(13, lengths=(18, 22))
-    clipper = Clipper("fp32")
-    with_row, without = (summed(clipper, model, some) for some in (rows, rows[1:]))
-    assert clipper._fit(model, 32)[0] > len(rows)  # they have shared a pass
+    summed = summing(model)
+    with_row, without = (summed(some) for some in (rows, rows[1:]))
+    assert passes_in(lambda: summed(rows)) == 1
     assert 0.99 < (with_row - without).norm() <= 1
-    assert torch.cosine_similarity(with_row, summed(Clipper("fp32"), here, rows), 0) > 0.999
+    assert torch.cosine_similarity(with_row, summing(here)(rows), 0) > 0.999
 
 
 @pytest.mark.parametrize("family", ["gpt2", "llama", "mistral"])
@@ -114,18 +131,13 @@ def test_one_more_person_moves_the_sum_by_at_most_the_bound(family, precision):
     with tempfile.TemporaryDirectory() as folder:
         here, model = models(folder, family, REAL or "cuda:1")
     persons = [random_rows(1 + seed % 3, seed, lengths=(18, 30)) for seed in range(9)]
-    clipper = Clipper(precision)
-
-    def total(some):
-        result = clipper.sum(model, some, [1.0] * len(some), lambda: None)
-        assert not result.failed
-        return flat(result.tensors.values())
-
+    total = summing(model, precision)
+    assert passes_in(lambda: total(persons)) < len(persons)
     whole = total(persons)
     for number in (0, 4):
         change = whole - total(persons[:number] + persons[number + 1 :])
         assert 0.99 < change.norm() <= 1
-    exact = (summed(Clipper("fp32"), each, persons[2]) for each in (model, here))  # bf16 is coarse for such adapters
+    exact = (summing(each)(persons[2]) for each in (model, here))  # bf16 is coarse for such adapters
     assert torch.cosine_similarity(*exact, 0) > 0.99
 
 
@@ -159,9 +171,9 @@ def test_rows_are_computed_one_at_a_time_if_a_replay_changes_them():
     with tempfile.TemporaryDirectory() as folder:
         _, model = models(folder, "gpt2")
     rows = random_rows(3, lengths=(10, 17))
-    wanted = summed(Clipper("fp32"), model, rows)
+    wanted = summing(model)(rows)
     torch.cuda.CUDAGraph.replay = lambda _: None
-    assert (summed(Clipper("fp32"), model, rows) - wanted).norm() < 1e-3 * wanted.norm()
+    assert (summing(model)(rows) - wanted).norm() < 1e-3 * wanted.norm()
 
 
 @pytest.mark.parametrize("outputs", [1, 2, 16])
@@ -181,34 +193,34 @@ def test_a_batched_product_that_adds_its_last_pair_in_another_order_is_not_used(
 def test_the_host_waits_once_in_a_step():
     with tempfile.TemporaryDirectory() as folder:
         _, model = models(folder, "gpt2")
-    clipping._GPU_TOKENS = 4 * 32
+    pass_sizes.GPU_TOKENS = 4 * 32
     rows = random_rows(12, lengths=(10, 17))
-    clipper = Clipper("bf16")
-    summed(clipper, model, rows)  # tries the kernels
-    for passes in (1, 3):
-        with second_device.label(f"{passes} passes"):
-            summed(clipper, model, rows[: 4 * passes])
-        counts = second_device.counts[f"{passes} passes"]
-        assert (counts["syncs"], counts["d2h"], counts["replays"]) == (1, 1, 2 * passes)
+    summed = summing(model, "bf16")
+    summed(rows)  # tries the kernels
+    for count in (1, 3):
+        with second_device.label(f"{count} passes"):
+            summed(rows[: 4 * count])
+        counts = second_device.counts[f"{count} passes"]
+        assert (counts["syncs"], counts["d2h"], counts["replays"]) == (1, 1, 2 * count)
 
 
 @pytest.mark.parametrize("device", ["cuda:1", "mps"])
 @isolated
-def test_rows_are_clipped_and_weighed_as_on_a_cpu_and_one_that_overflows_counts_as_zero(device):
+def test_rows_are_clipped_as_on_a_cpu_and_one_that_overflows_counts_as_zero(device):
     with tempfile.TemporaryDirectory() as folder:
         both = models(folder, "gpt2", device)
     rows = random_rows(5, lengths=(10, 17))
 
     clipped_sum = clipping._clipped_sum
 
-    def spoilt(gradients, weights):
+    def spoilt(gradients, rows):
         gradients[0][1].fill_(torch.nan)
         gradients[-1][3].fill_(1e30)
-        return clipped_sum(gradients, weights)
+        return clipped_sum(gradients, rows)
 
     clipping._clipped_sum = spoilt
     units = [[row] for row in rows]
-    wanted, found = (Clipper("fp32").sum(model, units, [1.0, 1.0, 0.25, 1.0, 0.5], lambda: None) for model in both)
-    assert found.failed == wanted.failed == 2
+    wanted, found = (Clipper(model, "fp32", 16).sum(model, units, lambda: None) for model in both)
+    assert found.faults == wanted.faults == [clipping.OVERFLOW] * 2
     wanted, found = (flat(each.tensors.values()) for each in (wanted, found))
     assert (found - wanted).norm() < 0.03 * wanted.norm()  # a GPU holds the base in 16 bits

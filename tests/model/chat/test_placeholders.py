@@ -1,9 +1,11 @@
 """A template that sees only placeholders gives the text and the answers that it would give on the conversation."""
 
+from contextlib import closing
+
 import pytest
 
 from fedgpt2.model.chat.messages import Chat, Message
-from fedgpt2.model.chat.placeholders import transcribe_blind
+from fedgpt2.model.chat.placeholders import BlindTemplate
 from fedgpt2.model.chat.render import Failure
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.chat.transcript import Omission, Transcript, transcribe
@@ -39,7 +41,8 @@ def template_of(turn):
 
 
 def blind(template, chats, system=""):
-    return list(transcribe_blind(template, chats, system))
+    with closing(BlindTemplate(template, system)) as hidden:
+        return [hidden.transcribe(chat) for chat in chats]
 
 
 TEMPLATES = {

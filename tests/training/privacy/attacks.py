@@ -22,7 +22,7 @@ import torch.nn.functional as F
 
 from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.packing.examples import padded
-from fedgpt2.data.sites.terms import usable_examples
+from fedgpt2.data.sites.record_rows import usable_examples
 from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.model.device_batch import to_tokens

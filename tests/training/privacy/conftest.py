@@ -4,9 +4,10 @@ from contextlib import closing
 
 import pytest
 
+from fedgpt2.miner.site import corpus
 from fedgpt2.training.privacy import clock, pace
 from tests.training.privacy.home import FakeTime, Home
-from tests.training.privacy.site import adapted, save_bases
+from tests.training.privacy.site import adapted, clipper_for, save_bases
 
 
 @pytest.fixture(scope="session")
@@ -38,6 +39,13 @@ def seed_keys(monkeypatch):
 
 
 @pytest.fixture
-def home(bases, tmp_path, fake_time, seed_keys):
+def _quick_sites(monkeypatch, fake_time, seed_keys):
+    """Sites in this process neither wait, nor try their kernels and their speed again and again."""
+    monkeypatch.setattr(pace.Pace, "seconds", lambda *_, **__: 0.1)
+    monkeypatch.setattr(corpus, "Clipper", clipper_for)
+
+
+@pytest.fixture
+def home(bases, tmp_path, _quick_sites):
     with closing(Home(tmp_path, adapted(bases["gpt2"], 0.05))) as home:
         yield home

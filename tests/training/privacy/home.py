@@ -1,5 +1,7 @@
 """The core of a protected site with its disk, which a test can stop and start again, and a small run for it."""
 
+import copy
+
 import msgspec
 import torch
 
@@ -9,11 +11,10 @@ from fedgpt2.protocol.sites import Schedule, Terms
 from fedgpt2.system.storage.database import Database
 from fedgpt2.training.privacy.account import TABLES, RunRecord, spent_by
 from fedgpt2.training.privacy.accounting import COUNT_SHARE, SIZE_SHARE, STEP_SHARE, cost_of
-from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.training.privacy.clock import Clock
 from fedgpt2.training.privacy.mechanism import Mechanism
 from fedgpt2.training.privacy.noise import spent_share
-from tests.training.privacy.site import flat, random_rows
+from tests.training.privacy.site import clipper_for, flat, random_rows
 
 DATA_SET = "notes"
 LONGEST = 32
@@ -51,13 +52,13 @@ class FakeTime:
 class Home:
     """The disk of a site with one data set. `start` is a new process, which knows nothing else of the last one."""
 
-    def __init__(self, folder, model, epsilon=8.0):
+    def __init__(self, folder, model):
         self.folder = folder
         self.model = model
-        self.epsilon = epsilon
+        self.epsilon = 8.0
         self.faults = []  # that its owner has been shown
         self.account = None
-        self.clipper = Clipper(model, "fp32", LONGEST)
+        self.clipper = copy.copy(clipper_for(model, "fp32", LONGEST))
 
     def start(self, run="run", rows=ROWS, terms=TERMS, miner="miner", held_out=()):
         """`rows`: for the key of each unit, its row or a list of them. `held_out`: some of these keys."""

@@ -1,5 +1,6 @@
 """A site's real code without its sockets, as a host of our own can drive it."""
 
+import csv
 import threading
 from contextlib import closing, nullcontext
 from dataclasses import replace
@@ -32,6 +33,7 @@ from fedgpt2.protocol.public_detail import public_detail
 from fedgpt2.protocol.sites import SiteRequest
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.optim.diloco import OwnWeights
+from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.validator.sites.manifest import manifest_for
 from tests.model.families.models import save_model
 
@@ -65,8 +67,28 @@ def random_rows(count, seed=0, lengths=(6, 30)):
     return [Example(draw.integers(200, size=size, dtype=np.uint16), np.arange(size) >= size * 2 // 3) for size in sizes]
 
 
+_CLIPPERS = {}
+
+
+def clipper_for(model, precision, longest):
+    """Return the same `Clipper` for all models of a shape on the CPU, since each tries its kernels for a second."""
+    key = msgspec.json.encode(model.shape), precision, longest
+    if key not in _CLIPPERS:
+        _CLIPPERS[key] = Clipper(model, precision, longest)
+    return _CLIPPERS[key]
+
+
 def flat(tensors):
     return torch.cat([each.flatten() for each in tensors])
+
+
+def saved(file, records):
+    """Write `records` to a CSV file, and return its path."""
+    with file.open("w", newline="") as opened:
+        writer = csv.DictWriter(opened, list(records[0]))
+        writer.writeheader()
+        writer.writerows(records)
+    return str(file)
 
 
 class Served:

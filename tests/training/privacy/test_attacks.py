@@ -1,18 +1,15 @@
 """A host finds a site's rare words without protection, and with it no more often than ε allows."""
 
-import random
-
 import pytest
 import torch
 
 from fedgpt2.config import Model
-from fedgpt2.miner.site import privacy_account
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.pretrained.export import write_model
 from tests.training.privacy.attacks import TOKENIZER, Recording, by_chosen_weights
 from tests.training.privacy.site import CONTEXT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_quick_sites")]
 
 ALLOWED = 0.35  # of secrets from a list of 50, at ε = 8
 
@@ -25,11 +22,6 @@ def base(tmp_path_factory):
     weights.flat.normal_(std=0.1, generator=torch.Generator().manual_seed(0))
     write_model(folder, model, TOKENIZER, weights)
     return folder
-
-
-@pytest.fixture(autouse=True)
-def _seeded_keys(monkeypatch):
-    monkeypatch.setattr(privacy_account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
 
 
 def test_without_protection_each_way_finds_more_words_than_epsilon_allows(base):

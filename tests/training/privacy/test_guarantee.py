@@ -5,13 +5,17 @@ import math
 import random
 import shutil
 
+import msgspec
+import numpy as np
 import pytest
 import torch
 
-from fedgpt2.miner.site import privacy_account, protected
-from fedgpt2.training.privacy.accounting import cost_of, count_noise
+from fedgpt2.data.packing.examples import Example
+from fedgpt2.training.privacy import mechanism
+from fedgpt2.training.privacy.accounting import COUNT_SHARE, SIZE_SHARE, STEP_SHARE, cost_of
 from fedgpt2.training.privacy.noise import mixing, standard_deviation
-from tests.training.privacy.home import ROWS, SCHEDULE
+from fedgpt2.training.privacy.sizes import SENSITIVITY, Sizes, cells_of
+from tests.training.privacy.home import ROWS, SCHEDULE, keyed, untied
 from tests.training.privacy.site import random_rows
 
 MU = 1.67  # of ε = 8
@@ -24,23 +28,23 @@ def evidence(home, run, rows, gradients, draw):
     """
     site = home.start(run, rows).site
     places = {key: site.place(key, SCHEDULE) for key in ROWS}  # nothing may rest on these being secret
-    count = site.count().rows
+    count = home.count()
     answers = {}
     for step in range(1, SCHEDULE.steps + 1):
         answers[step] = home.step(step)
         if draw.random() < 0.2:  # a restart, and a second try that would halve the noise
             earlier = draw.randint(1, step)
             answers[earlier] = (answers[earlier] + home.start(run, rows).step(earlier)) / 2
-    assert home.site.count().rows == count
+    assert home.count() == count
 
     def steps_of(key):
         return (torch.arange(SCHEDULE.steps) % SCHEDULE.steps_per_epoch == places[key]).double()
 
     rest = torch.stack(list(answers.values())) - steps_of(b"other")[:, None] * gradients[b"other"]
     noise = mixing(*torch.tensor([SCHEDULE.fresh, SCHEDULE.tied]).double())
-    untied = torch.linalg.solve(noise, rest)
+    independent = torch.linalg.solve(noise, rest)
     expected = torch.linalg.solve(noise, steps_of(b"planted"))[:, None] * gradients[b"planted"]
-    return float((untied * expected).sum() / expected.norm() / untied.std()), places[b"planted"]
+    return float((independent * expected).sum() / expected.norm() / independent.std()), places[b"planted"]
 
 
 def estimated_mu(home, trials, planted):
@@ -66,12 +70,6 @@ def estimated_mu(home, trials, planted):
     return max(estimates)
 
 
-@pytest.fixture
-def _seeded_keys(monkeypatch):
-    monkeypatch.setattr(privacy_account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
-
-
-@pytest.mark.usefixtures("_seeded_keys")
 @pytest.mark.parametrize(
     ("rows", "trials"),
     [
@@ -84,7 +82,7 @@ def _seeded_keys(monkeypatch):
 def test_a_planted_person_shows_as_much_as_epsilon_allows_and_more_with_less_noise(
     home, monkeypatch, rows, trials, share
 ):
-    monkeypatch.setattr(protected, "standard_deviation", lambda *given: share * standard_deviation(*given))
+    monkeypatch.setattr(mechanism, "standard_deviation", lambda *given: share * standard_deviation(*given))
     home.remember_sums()
     mu, error = estimated_mu(home, trials, random_rows(rows, seed=1, lengths=(8, 12)))
     print(f"with {rows} rows and {share} times the noise, μ = {mu:.3f} ± {error:.3f} in {2 * trials} runs")  # noqa: T201
@@ -94,13 +92,57 @@ def test_a_planted_person_shows_as_much_as_epsilon_allows_and_more_with_less_noi
         assert mu > MU + 2 * error
 
 
-@pytest.mark.usefixtures("_seeded_keys")
-def test_the_count_has_the_noise_that_its_share_of_the_budget_needs(home):
-    def count(run):
-        rows = {f"{run} {number}".encode(): ROWS[b"other"] for number in range(50)}
-        return home.start(f"{run:08}", rows).site.count().rows
+def noised_sizes(home):
+    return torch.tensor(msgspec.json.decode(home.record["sizes"], type=Sizes).cells).double()
 
-    counts = torch.tensor([*map(count, range(150))]).double()
-    assert float(counts.mean()) == pytest.approx(50, abs=1.5)
-    assert float(counts.std()) == pytest.approx(count_noise(8.0), rel=0.15)
-    assert count_noise(8.0) ** -2 + 0.99 * cost_of(8.0) == pytest.approx(cost_of(8.0))
+
+@pytest.mark.slow
+def test_count_sizes_and_steps_have_the_noise_that_their_shares_need_and_the_account_has_their_sum(home):
+    """Each cost is measured here: the square of what one unit can change, over the variance of the noise."""
+    rows = keyed([ROWS[b"other"]] * 50)
+    exact_sizes = 50 * torch.from_numpy(cells_of([ROWS[b"other"]], is_held_out=False))
+    exact_sum = home.gradient(ROWS[b"other"])
+    home.remember_sums()
+    counts, sizes, steps = [], [], []
+    for run in range(300):
+        home.close()
+        home.folder = home.folder.parent / f"{run}" if run else home.folder / "0"
+        counts.append(home.start(rows=rows).count())
+        steps.append(home.step(1, untied(1)) - 50 * exact_sum)
+        sizes.append(noised_sizes(home) - exact_sizes)
+    counts, sizes, steps = torch.tensor(counts).double() - 50, torch.stack(sizes), torch.stack(steps)
+
+    costs = [float(1 / counts.var()), float(SENSITIVITY**2 / sizes.var()), float(1 / steps.var())]
+    print("the measured shares of count, sizes and steps:", [round(each / home.spent(), 4) for each in costs])  # noqa: T201
+    assert home.spent() == pytest.approx(cost_of(8.0))
+    assert costs[0] == pytest.approx(COUNT_SHARE * home.spent(), rel=0.25)
+    assert costs[1] == pytest.approx(SIZE_SHARE * home.spent(), rel=0.05)
+    assert costs[2] == pytest.approx(STEP_SHARE * home.spent(), rel=0.01)
+    assert sum(costs) == pytest.approx(home.spent(), rel=0.01)
+    assert abs(counts.mean()) < 1.5
+    assert sizes.mean(0).abs().max() < 1.5
+    assert torch.corrcoef(torch.cat([counts[None], sizes.T])).fill_diagonal_(0).abs().max() < 0.3
+
+
+def test_one_unit_moves_the_exact_sizes_by_at_most_their_sensitivity():
+    def moved(rows, tokens, targets, is_held_out):
+        row = Example(np.zeros(tokens + 1, np.uint16), np.arange(tokens + 1) > tokens - targets)
+        return np.linalg.norm(cells_of([row] * rows, is_held_out=is_held_out))
+
+    sizes = itertools.product((1, 2, 3, 100, 9000), (1, 2, 5, 64, 8192, 10_000), (0, 1, 5), (False, True))
+    norms = [moved(*each) for each in sizes]
+    assert 0.999 * SENSITIVITY < max(norms) <= SENSITIVITY
+
+
+@pytest.mark.parametrize("is_held_out", [False, True])
+def test_with_the_same_noise_one_more_unit_moves_the_count_and_the_sizes_by_its_own_part(home, seed_keys, is_held_out):
+    person = [ROWS[b"other"]] * 8
+    found = []
+    for folder, planted in (("without", {}), ("with", {b"planted": person})):
+        seed_keys()
+        home.folder /= folder
+        home.start(rows=keyed(random_rows(50)) | planted, held_out=[b"planted"] * is_held_out).step(1)
+        found.append((home.count(), noised_sizes(home)))
+    (count, sizes), (other_count, other_sizes) = found
+    assert other_count - count == (not is_held_out)
+    assert (other_sizes - sizes - torch.from_numpy(cells_of(person, is_held_out=is_held_out))).abs().max() < 1

@@ -13,11 +13,11 @@ from fedgpt2.model.tokenizer.bpe_training import train_bpe
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.training.privacy import isolation
-from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.training.privacy.isolation import NotApart, RowsApart
 from fedgpt2.training.privacy.row_gradients import row_gradients
 from tests.model.families.models import MODELS, save_model
-from tests.training.privacy.site import adapted, flat, random_rows
+from tests.training.privacy.site import adapted, random_rows
+from tests.training.privacy.test_clipping import summing
 
 
 @pytest.fixture
@@ -69,10 +69,8 @@ def test_a_base_that_hides_its_amplifier_from_trials_does_not_break_the_bound(tm
 
     draw = np.random.default_rng(0)
     rows = [Example(draw.integers(200, size=21, dtype=np.uint16), np.arange(21) == 20) for _ in range(251)]
-    with_row, without = (
-        flat(Clipper("fp32").sum(model, [[row] for row in some], [1.0] * len(some), lambda: None).tensors.values())
-        for some in (rows, rows[1:])
-    )
+    summed = summing(model, longest=20, anew=True)
+    with_row, without = (summed(some)[0] for some in (rows, rows[1:]))
     assert 0.99 < (with_row - without).norm() <= 1
 
 
@@ -160,9 +158,9 @@ def test_a_row_that_shifts_the_others_among_the_passes_changes_no_rounding_of_th
     write_model(tmp_path / "base", tiny, CustomTokenizer(train_bpe([], 257), END_OF_TEXT), weights)
     model = adapted(tmp_path / "base", rank=1)
     rows = [Example(np.array([1 + number % 199, 0], np.uint16), np.array([False, True])) for number in range(1100)]
-    clipper = Clipper("fp32")
+    summed = summing(model, longest=1)
 
     def total(some):
-        return flat(clipper.sum(model, [[row] for row in some], [1.0] * len(some), lambda: None).tensors.values())
+        return summed(some)[0]
 
     assert (total(rows) - total(rows[1:]) - total(rows[:1])).norm() < 1e-9 * total(rows[:1]).norm()

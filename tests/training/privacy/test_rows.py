@@ -1,15 +1,17 @@
-"""What a site reads as a row, and that nothing but noised sums depends on any of them."""
+"""The rows that a site makes of a unit are clipped together, and nothing but noised numbers depends on any unit."""
 
-import csv
+import itertools
 import json
+from contextlib import closing
 
 import msgspec
 import pytest
+import torch
 
-from fedgpt2.config import DataSource, ValidatorConfig
-from fedgpt2.data.sites.protected_rows import PIECE_BYTES, Row, read_units
-from fedgpt2.data.sites.terms import prepare
-from fedgpt2.errors import CorpusError
+from fedgpt2.config import ValidatorConfig
+from fedgpt2.data.sites.record_rows import UNIT_TOKENS, RowMaker
+from fedgpt2.data.sites.sealed_set import Record
+from fedgpt2.errors import Reason
 from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
 from fedgpt2.model.tokenizer.bpe_training import train_bpe
@@ -17,104 +19,125 @@ from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.protocol.sites import Count, Schedule, SiteRequest, Terms
+from fedgpt2.training.privacy import clipping
 from fedgpt2.validator.sites.manifest import manifest_for
-from tests.training.privacy.site import Served, adapted
+from tests.training.privacy.home import untied
+from tests.training.privacy.site import CONTEXT, Served, adapted, saved
+
+pytestmark = pytest.mark.usefixtures("_quick_sites")
 
 PAIRS = [(f"Is {number} odd?", "yes" if number % 2 else "no") for number in range(200)]
 SCHEDULE = Schedule(steps_per_epoch=2, fresh=(1.0,) * 2, tied=(0.5,) * 2, batch=1.0)
+BYTES = CustomTokenizer(train_bpe([], 257), END_OF_TEXT)
+NOTES = [{"text": f"Bed {number} is ill."} for number in range(3)]
+ONE = pytest.approx(1, abs=0.01)  # the norm of a unit's gradient, after the rounding of an answer to bf16
+
+
+def asked(pairs):
+    return [{"question": question, "answer": answer} for question, answer in pairs]
 
 
 def write(file, pairs):
-    if file.suffix == ".csv":
-        with file.open("w", newline="") as opened:
-            csv.writer(opened).writerows([("question", "answer"), *pairs])
-    else:
-        file.write_text("".join(json.dumps({"prompt": asked, "completion": said}) + "\n" for asked, said in pairs))
-    return file
+    return saved(file, asked(pairs))
 
 
-def sides(source, **settings):
-    return {(unit.key, unit.digest): unit.is_held_out for unit in read_units(DataSource(str(source), **settings)).all}
+@pytest.fixture
+def first_step(bases, tmp_path, monkeypatch, seed_keys):
+    """Return the answer of a new site with some records, always with the same noise, and its owner's screen."""
+    model = adapted(bases["gpt2"], 0.05)
+    folders = (tmp_path / str(number) for number in itertools.count())
+    request = SiteRequest("gradient", terms=Terms(epsilon=400.0, epochs=1.0), schedule=untied(1))
+
+    def first_step(records, template=None, **reading):
+        (folder := next(folders)).mkdir()
+        monkeypatch.setenv("XDG_STATE_HOME", str(folder / "state"))
+        seed_keys()
+        file = saved(folder / "own.csv", records)
+        with Served(file, folder, model.shape, BYTES, template, "400", held_out="off", **reading) as site:
+            message, body = site.ask(request, model.weights)
+        is_refused = isinstance(message, Reason)
+        return (message, body) if is_refused else torch.frombuffer(bytearray(body), dtype=torch.float32), site.lines
+
+    return first_step
 
 
-def read_rows(config):
-    return [row for unit in read_units(config).all for row in unit.rows]
+def test_the_pieces_of_a_long_text_are_clipped_together(first_step):
+    long = {"text": "The cough has not stopped. " * 40}
+    assert float((first_step([long, *NOTES])[0] - first_step(NOTES)[0]).norm()) == ONE
 
 
-def test_a_row_is_the_same_in_any_format_place_and_company_and_counts_once(tmp_path):
-    whole = sides(write(tmp_path / "a.csv", PAIRS))
-    assert len(whole) == len(PAIRS)
-    assert 3 < sum(whole.values()) < 20
-    assert sides(write(tmp_path / "b.jsonl", [*PAIRS[::-1], *PAIRS[:50]])) == whole
-    assert sides(write(tmp_path / "c.csv", PAIRS[::7])).items() <= whole.items()
+def test_the_records_of_a_person_are_clipped_together(first_step):
+    others = [each | {"patient": each["text"]} for each in NOTES]
+    visits = [{"text": f"Visit {number}: the cough has not stopped.", "patient": "Zoe"} for number in range(12)]
+    with_person, without = (first_step(records, person="patient")[0] for records in ([*visits, *others], others))
+    assert float((with_person - without).norm()) == ONE
 
 
-def test_a_question_is_one_unit_whatever_its_answer_and_its_letter_case(tmp_path):
-    file = write(tmp_path / "a.csv", [*PAIRS, *((asked.upper(), "maybe") for asked, _ in PAIRS)])
-    assert [len(unit.rows) for unit in read_units(DataSource(str(file))).all] == [2] * len(PAIRS)
+def test_two_conversations_with_one_question_are_two_units(first_step):
+    pairs = [*PAIRS[:2], ("Is Zoe ill?", "yes"), ("Is Zoe ill?", "no")]
+    both, only_yes, only_no, neither = (
+        first_step(asked(some))[0] for some in (pairs, pairs[:3], pairs[:2] + pairs[3:], pairs[:2])
+    )
+    assert [float((both - each).norm()) for each in (only_yes, only_no)] == [ONE, ONE]
+    assert (both - only_yes - only_no + neither).norm() < 0.02
 
 
-def test_validation_files_are_held_out_in_place_of_a_share_and_off_holds_nothing_out(tmp_path):
-    (tmp_path / "data").mkdir()
-    training = write(tmp_path / "data" / "train.csv", PAIRS[:150])
-    validation = sides(write(tmp_path / "data" / "validation.csv", PAIRS[140:]))
-    assert {key for key, is_held_out in sides(tmp_path / "data").items() if is_held_out} == validation.keys()
-    assert not any(sides(training, held_out="off").values())
+def test_an_invalid_template_is_refused_with_and_without_conversations_alike(first_step):
+    invalid = ChatTemplate("{% for %}", plain_template().tokens)
+    with_chats, without = (first_step(records, invalid)[0] for records in (asked(PAIRS[:3]), NOTES))
+    assert isinstance(without[0], Reason)
+    assert with_chats == without
 
 
-@pytest.mark.parametrize("word", ["word{} ", "line {}\n", "語{}"])
-def test_plain_text_is_cut_into_rows_that_lose_nothing(tmp_path, word):
-    text = "".join(map(word.format, range(1500))).strip()
-    (tmp_path / "a.txt").write_text(text, encoding="utf-8")
-    pieces = [row.content for row in read_rows(DataSource(str(tmp_path / "a.txt")))]
-    assert max(len(piece.encode()) for piece in pieces) <= PIECE_BYTES
-    assert "".join(sorted(pieces, key=text.index)).split() == text.split()
+@pytest.mark.parametrize("cause", ["a fault of ours", "overflow"])
+def test_a_person_with_a_row_that_fails_counts_as_zero_and_the_cause_appears_at_home(first_step, monkeypatch, cause):
+    compute = clipping.row_gradients
+    (mark,) = BYTES.encode("~")
+
+    def failing(model, batch, *given, **options):
+        is_marked = torch.from_numpy((batch.tokens == mark).sum(1) > 5)
+        if is_marked.any() and cause != "overflow":
+            raise TypeError(cause)
+        gradients = compute(model, batch, *given, **options)
+        gradients[0][is_marked] = torch.inf
+        return gradients
+
+    monkeypatch.setattr(clipping, "row_gradients", failing)
+    others = [each | {"patient": each["text"]} for each in NOTES]
+    visits = [{"text": text, "patient": "Zoe"} for text in ("Bed 7 is ill.", "Bed ~~~~~~ ill.")]
+    (with_person, lines), (without, other_lines) = (
+        first_step(records, person="patient") for records in ([*visits, *others], others)
+    )
+    assert torch.equal(with_person, without)
+    assert [sum(cause in line for line in each) for each in (lines, other_lines)] == [1, 0]
 
 
-@pytest.mark.parametrize("gap", ["\n", " ", ""])
-def test_an_edit_of_plain_text_changes_only_the_rows_near_it(tmp_path, gap):
-    lines = [f"record-{number:05}-has-a-cough" for number in range(2000)]
-    (tmp_path / "a.txt").write_text(gap.join(lines))
-    (tmp_path / "b.txt").write_text(gap.join(lines[:3] + lines[4:]))
-    before, after = sides(tmp_path / "a.txt"), sides(tmp_path / "b.txt")
-    assert len(before) > 40
-    assert len(before.keys() ^ after.keys()) <= 6
+def fitted(contents, template=None, tokenizer=BYTES, *, together=False, seq_len=CONTEXT):
+    """Return the rows of each of the `contents`, as the records of one unit or of one each."""
+    run = manifest_for(ValidatorConfig(), tokenizer, template or plain_template(), seq_len)
+    records = [Record(each) for each in contents]
+    with closing(RowMaker(run, tokenizer, Terms(), seq_len=run.seq_len, vocab_size=tokenizer.size)) as maker:
+        units = [records] if together else [[each] for each in records]
+        return [each.rows for unit in units for each in maker.of_unit(unit)]
 
 
-def test_a_conversation_is_the_same_row_as_columns_and_as_messages(tmp_path):
-    roles = ("user", "assistant")
-    records = [[{"role": role, "content": text} for role, text in zip(roles, pair, strict=True)] for pair in PAIRS]
-    (tmp_path / "b.jsonl").write_text("".join(json.dumps({"messages": each}) + "\n" for each in records))
-    assert sides(tmp_path / "b.jsonl") == sides(write(tmp_path / "a.csv", PAIRS))
+@pytest.mark.parametrize(("records", "length"), [(1, 200_000), (3, 3000), (400, 40)])
+def test_a_run_reads_a_unit_up_to_the_stated_number_of_tokens(records, length):
+    found = fitted(["x" * length] * records, together=True)
+    assert UNIT_TOKENS - CONTEXT <= sum(len(row) - 1 for rows in found for row in rows) <= UNIT_TOKENS
+    assert max(len(row) - 1 for rows in found for row in rows) <= CONTEXT
 
 
-def test_one_rows_label_cannot_turn_the_others_into_bad_answers(tmp_path):
-    lines = [f"{asked},{said},{int(said == 'yes')}" for asked, said in PAIRS]
-    (tmp_path / "a.csv").write_text("\n".join(["question,answer,label", *lines]))
-    assert sides(tmp_path / "a.csv") == sides(write(tmp_path / "plain.csv", PAIRS))
-    (tmp_path / "b.csv").write_text("\n".join(["question,answer,label", "Is Zoe ill?,yes,0", *lines]))
-    with pytest.raises(CorpusError, match="label"):
-        sides(tmp_path / "b.csv")
-
-
-@pytest.mark.parametrize("text", ["ticket", "text"])
-def test_a_site_does_not_spend_its_budget_on_questions_without_their_answers(tmp_path, text):
-    file = tmp_path / "a.csv"
-    lines = [f"{number},Tell me please: {asked},{said}" for number, (asked, said) in enumerate(PAIRS)]
-    file.write_text("\n".join([f"id,{text},team", *lines]))
-    with pytest.raises(CorpusError, match=f"--data.column {text},team"):
-        read_rows(DataSource(source=str(file)))
-    for column, kind in ((f"{text},team", Chat), (text, str)):
-        assert {type(row.content) for row in read_rows(DataSource(source=str(file), column=column))} == {kind}
-
-    file.write_text("\n".join([f"id,{text}", *(line.rpartition(",")[0] for line in lines)]))
-    assert len(read_rows(DataSource(source=str(file)))) == len(PAIRS)
+def test_the_pieces_of_a_text_within_that_number_lose_nothing():
+    text = "".join(f"word{number} " for number in range(500))
+    (rows,) = fitted([text], together=True)
+    learnt = [token for row in rows for token in row.tokens[1:][row.learnt[1:]].tolist()]
+    assert text[1:].encode() in BYTES.decode(learnt)
 
 
 def examples(questions, template, tokenizer):
     chats = [Chat([Message("user", each), Message("assistant", "yes")]) for each in questions]
-    run = manifest_for(ValidatorConfig(), tokenizer, template, 64)
-    return [row.example for row in prepare([*map(Row, chats)], run, tokenizer)]
+    return [rows[0] if rows else None for rows in fitted(chats, template, tokenizer, seq_len=UNIT_TOKENS)]
 
 
 def test_a_row_that_crashes_the_template_does_not_change_what_others_find_in_its_process():
@@ -167,7 +190,6 @@ ENDLESS = "{% for i in range(99999) %}{% for j in range(99999) %}{% endfor %}{% 
 )
 def test_files_that_differ_in_a_row_send_the_same_but_for_noised_numbers(bases, tmp_path, monkeypatch, action):
     model = adapted(bases["gpt2"], 0.05)
-    tokenizer = CustomTokenizer(train_bpe([], 257), END_OF_TEXT)
     terms = Terms(epsilon=400.0, epochs=1.0, answers=("yes", "no"))
     requests = [
         (SiteRequest("lengths", terms=terms), 1),
@@ -180,7 +202,7 @@ def test_files_that_differ_in_a_row_send_the_same_but_for_noised_numbers(bases, 
     def sent(name, pairs):
         monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / name / "state"))
         file = write(tmp_path / f"{name}.csv", pairs)
-        with Served(file, tmp_path / name, model.shape, tokenizer, trap(action), "400") as site:
+        with Served(file, tmp_path / name, model.shape, BYTES, trap(action), "400") as site:
             answers = [site.ask(request, model.weights, number) for request, number in requests]
         count = msgspec.json.decode(answers.pop(1)[1], type=Count)
         noised = [answers.pop(1) for _ in range(2)]

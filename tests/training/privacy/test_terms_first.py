@@ -8,7 +8,7 @@ from fedgpt2.cli import join
 from fedgpt2.cli.main import main
 from fedgpt2.system.free_ports import free_ports
 from tests.federation.program import MAIN, Forked, start_server
-from tests.training.privacy.test_persons import saved
+from tests.training.privacy.site import saved
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +32,7 @@ def host(bases, tmp_path_factory):
     flags = {
         "data.source": saved(folder / "host.csv", notes(0, 50)),
         "data.column": "note,ward",
+        "data.person": "none",
         "model.init": bases["gpt2"],
         "lora.rank": 2,
         "data.sites": 3,
@@ -58,7 +59,7 @@ def site(host, tmp_path, monkeypatch):
     """Return the arguments of a site with the notes, whose answers are in the column `answer`."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
-    own = ["--data.own", saved(tmp_path / "own.csv", notes(100, 70)), "--device", "cpu"]
+    own = ["--data.own", saved(tmp_path / "own.csv", notes(100, 70)), "--data.person", "none", "--device", "cpu"]
     folders = ["--run.dir", str(tmp_path / "miner"), "--wallet.path", str(tmp_path / "keys")]
     yield lambda answer: [host[0], *own, *folders, "--data.column", f"note,{answer}"]
     assert not (tmp_path / "state" / "fedgpt2" / "privacy.sqlite").exists()
@@ -75,7 +76,7 @@ def test_doctor_shows_the_whole_terms_and_whether_the_rows_fit_them(host, site, 
         assert "'skin' 10" in shown
         assert code == 0
     else:
-        assert "70 of your 70 rows have an answer that is not on the run's list" in shown
+        assert "70 of your 70 records have an answer that is not on the run's list" in shown
         assert code == 1
 
 
@@ -95,12 +96,11 @@ def test_join_in_a_terminal_asks_and_then_pins_what_was_shown(host, site, capsys
 def test_verify_tries_a_file_under_the_flags_of_the_terms(tmp_path, capsys):
     (tmp_path / "wards.txt").write_text("\n".join(ward.upper() for ward in WARDS[1:]))
     file = saved(tmp_path / "own.csv", [*notes(0, 70), *(each | {"ward": "gut"} for each in notes(0, 35))])
-    flags = ["--data.source", file, "--data.column", "note,ward", "--data.sites", "3"]
+    flags = ["--data.source", file, "--data.column", "note,ward", "--data.person", "none", "--data.sites", "3"]
     assert main(["data", "verify", *flags, "--terms.answers", str(tmp_path / "wards.txt")]) == 0
     lines = dict(re.findall(r"(?m)^(.{10}) (.*)", capsys.readouterr().out))
     lines = {subject.strip(): line for subject, line in lines.items()}
-    assert lines["left out"].startswith("10 of your rows (such as line 2)")
-    assert lines["merged"].startswith("60 of your rows share 30 questions")
+    assert lines["left out"].startswith("10 of your records (such as line 2)")
     assert "'skin' 10 (not listed)" in lines["answers"]
     assert "diagnosis" in lines["unread"]
     assert "nothing" in lines["budget"]

@@ -1,43 +1,48 @@
 """Nothing that a host chooses lets the time of a site's answers tell a word."""
 
-import random
+import json
+from contextlib import closing
 
-import numpy as np
 import pytest
 import torch
 
-from fedgpt2.data.sites.terms import Bulk, Prepared, conform
-from fedgpt2.miner.site import privacy_account, protected
+from fedgpt2.data.sites.terms import conform
+from fedgpt2.miner.site import protected
 from fedgpt2.model.chat.messages import Chat, Message
-from fedgpt2.model.chat.placeholders import transcribe_blind
+from fedgpt2.model.chat.placeholders import BlindTemplate
 from fedgpt2.model.chat.template import ChatTemplate, plain_template
+from fedgpt2.model.tokenizer.bpe_training import train_bpe
+from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.gpt2 import GPT2Tokenizer
+from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from fedgpt2.model.tokenizer.safe_kinds import unknown_part
 from fedgpt2.protocol.sites import SiteRequest, Terms
-from fedgpt2.training.privacy import clipping
-from fedgpt2.training.privacy.decoys import decoys
+from fedgpt2.training.privacy import clipping, clock
 from fedgpt2.types import AddedToken
-from tests.training.privacy import timing
+from tests.training.privacy.home import go_on
 from tests.training.privacy.site import Served, adapted, random_rows
-from tests.training.privacy.test_rows import PAIRS, SCHEDULE, write
-from tests.training.privacy.timing import NAMES, WAYS, Host, small_model, tokenizer_with
+from tests.training.privacy.test_rows import PAIRS, SCHEDULE, examples, write
+from tests.training.privacy.timing import Host
 
 TERMS = Terms(epsilon=8.0, epochs=1.0)
 
 
-@pytest.fixture(autouse=True)
-def _own_account(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+def tokenizer_with(added=(), rstrip=False, **parts):
+    """Return a tokeniser of bytes with these `added` tokens, and further `parts` of its file."""
+    file = json.loads(train_bpe([], 257)) | parts
+    options = dict.fromkeys(("single_word", "lstrip", "normalized", "special"), False) | {"rstrip": rstrip}
+    file["added_tokens"] += [{"id": 257 + place, "content": text, **options} for place, text in enumerate(added)]
+    return CustomTokenizer(json.dumps(file).encode(), END_OF_TEXT)
 
 
-@pytest.fixture(scope="module")
-def model(tmp_path_factory):
-    return small_model(tmp_path_factory.mktemp("timing") / "base", "1x1x16")
+def template_that_looks_for(name):
+    plain = plain_template()
+    return ChatTemplate(f"{{% if '{name}' in messages[0].content %}}found{{% endif %}}{plain.source}", plain.tokens)
 
 
 @pytest.fixture
-def work(monkeypatch):
-    """A clock without any noise: the tokens of all passes so far, with their padding."""
+def passes(monkeypatch):
+    """The tokens of each pass so far, with their padding."""
     tokens = []
     padded = clipping.padded
 
@@ -47,64 +52,32 @@ def work(monkeypatch):
         return batch
 
     monkeypatch.setattr(clipping, "padded", counting)
-    monkeypatch.setattr(privacy_account.secrets, "token_bytes", random.Random(0).randbytes)  # noqa: S311
-    return lambda: sum(tokens)
-
-
-@pytest.fixture
-def _no_decoys(monkeypatch):
-    monkeypatch.setattr(protected, "decoys", lambda *_given, **_limits: [])
+    return tokens
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("_no_decoys")
-@pytest.mark.parametrize("way", [title for title in WAYS if "swallow" not in title and "beyond" not in title])
-def test_no_template_and_no_list_changes_the_work_on_a_name(model, work, way):
-    host = Host(WAYS[way], model, work)
-    assert host.times(NAMES[0]).tolist() == host.times(NAMES[-1]).tolist()
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("_no_decoys")
-def test_a_row_with_a_token_that_the_model_lacks_is_computed_all_the_same(model, work):
-    host = Host(WAYS["tokens beyond the vocabulary"], model, work)
-    assert host.times(NAMES[0]).tolist() == host.times(NAMES[1]).tolist()
+@pytest.mark.usefixtures("seed_keys")
+def test_weights_that_slow_a_name_tell_it_only_without_the_deadlines(bases, tmp_path, fake_time, monkeypatch):
+    host = Host(tmp_path, adapted(bases["gpt2"], 0.05), fake_time)
+    assert host.found(25) <= 2
+    monkeypatch.setattr(clock, "wait", lambda *_: None)
+    assert host.found(5) == 5
 
 
 @pytest.mark.slow(ci=False)
-@pytest.mark.parametrize("way", [title for title in WAYS if "swallow" in title])
-def test_a_vocabulary_tells_the_name_only_without_the_decoys(model, work, monkeypatch, way):
-    assert Host(WAYS[way], model, work).found(100) <= 6
-    monkeypatch.setattr(protected, "decoys", lambda *_given, **_limits: [])
-    assert Host(WAYS[way], model, work).found(100) > 10
+@pytest.mark.usefixtures("seed_keys")
+def test_the_same_holds_by_the_real_clock(bases, tmp_path, monkeypatch):
+    host = Host(tmp_path, adapted(bases["gpt2"], 0.05))
+    with_deadlines = host.found(10)
+    monkeypatch.setattr(clock, "wait", lambda *_: None)
+    without = host.found(10)
+    print(f"of 10 names, the host finds {with_deadlines} with the deadlines, and {without} without")  # noqa: T201
+    assert with_deadlines <= 2 < without
 
 
-def test_decoys_leave_the_cheapest_and_the_dearest_row_alike_in_three_of_four_cases():
-    row = Bulk(whole=220, learnt=5)
-    drawn = [decoys([[row]], key.to_bytes(32), "step", seq_len=256, vocab_size=9) for key in range(400)]
-    tokens = np.array([sum(len(each) - 1 for each in rows) for rows in drawn])
-    assert np.mean(tokens + row.whole > tokens.max()) < 0.27
-    assert np.histogram(tokens, 4)[0].min() > 75
-    again = decoys([[row]], bytes(32), "step", seq_len=256, vocab_size=9)
-    assert [len(each) for each in again] == [len(each) for each in drawn[0]]
-
-
-def test_one_long_row_among_short_ones_gets_long_decoys():
-    units = [[Bulk(whole=60, learnt=5)]] * 300 + [[Bulk(whole=1000, learnt=5)]]
-    drawn = [decoys(units, key.to_bytes(32), "step", seq_len=1024, vocab_size=9) for key in range(50)]
-    assert np.mean([max(map(len, rows)) > 500 for rows in drawn]) > 0.4
-
-
-def test_text_beyond_the_cut_does_not_lower_the_targets_of_the_decoys():
-    row = Bulk(whole=12_000, learnt=250)
-    drawn = [decoys([[row]], key.to_bytes(32), "step", seq_len=256, vocab_size=9) for key in range(20)]
-    assert max(sum(each.learnt.sum() for each in rows) for rows in drawn) > 2 * row.learnt
-
-
-def test_the_decoys_cover_the_targets_of_one_long_answer_among_short_ones():
-    units = [[Bulk(whole=200, learnt=5)]] * 99 + [[Bulk(whole=1000, learnt=900)]]
-    drawn = [decoys(units, key.to_bytes(32), "step", seq_len=1024, vocab_size=9) for key in range(100)]
-    assert np.mean([sum(each.learnt.sum() for each in rows) > 900 for rows in drawn]) > 0.4
+def test_no_template_changes_the_work_on_a_name():
+    found, other = examples(["Is Zoe ill?", "Is Max ill?"], template_that_looks_for("Zoe"), tokenizer_with())
+    assert len(found) == len(other)
 
 
 def test_an_added_token_may_take_the_white_space_beside_it_unless_it_is_white_space():
@@ -128,42 +101,51 @@ def test_the_limit_on_a_template_s_copies_is_the_same_for_words_of_equal_length(
     plain = plain_template()
     copies = "{% if messages[-1].role == 'assistant' %}{{ (messages[-1].content | tojson(true)) * 40 }}{% endif %}"
     chats = [Chat([Message("user", "Who?"), Message("assistant", word * 1000)]) for word in ("ab", "é")]
-    results = list(transcribe_blind(ChatTemplate(plain.source + copies, plain.tokens), chats))
+    with closing(BlindTemplate(ChatTemplate(plain.source + copies, plain.tokens))) as blind:
+        results = [blind.transcribe(chat) for chat in chats]
     assert type(results[0]) is type(results[1])
 
 
-def test_a_row_never_has_many_more_tokens_than_the_bytes_that_the_decoys_cover():
-    (example,) = random_rows(1, lengths=(60, 61))
-    assert len(Prepared("text", example, Bulk(20, 20)).fitted(64, 256).example) < 30
-
-
-def test_no_request_makes_a_site_compute_its_rows_before_they_have_paid(bases, tmp_path, work):
+@pytest.mark.usefixtures("_quick_sites")
+def test_no_request_makes_a_site_compute_its_rows_before_they_have_paid(bases, tmp_path, passes):
     model = adapted(bases["gpt2"], 0.05)
     with Served(write(tmp_path / "a.csv", PAIRS[:40]), tmp_path, model.shape, tokenizer_with()) as site:
         site.ask(SiteRequest("size", terms=TERMS), model.weights)
-        before = work()
+        before = sum(passes)
         for ask in ("losses", "size", "lengths", "gradient"):
             site.ask(SiteRequest(ask, terms=TERMS), model.weights)
-        assert work() == before
+        assert sum(passes) == before
 
         for step in (1, 2):
             site.ask(SiteRequest("gradient", terms=TERMS, schedule=SCHEDULE), model.weights, step)
         site.ask(SiteRequest("losses", terms=TERMS), model.weights)
-        after = work()
+        after = sum(passes)
         site.ask(SiteRequest("losses", terms=TERMS), model.weights)
-        assert work() == after > before
+        assert sum(passes) == after > before
     assert sum("when you joined" in line for line in site.lines) == 1
 
 
+@pytest.mark.usefixtures("_quick_sites")
 def test_the_first_order_fixes_the_terms_with_template_and_tokeniser(bases, tmp_path):
     model = adapted(bases["gpt2"])
     with Served(write(tmp_path / "a.csv", PAIRS[:5]), tmp_path, model.shape, tokenizer_with()) as site:
         site.ask(SiteRequest("losses", terms=TERMS), model.weights)
         reason, _ = site.ask(SiteRequest("size", terms=Terms(epsilon=8.0, epochs=1.0, system="Hi")), model.weights)
         assert reason == "wrong_manifest"
-        site.read_with(tokenizer_with(["odd"]), timing.slow_template())
+        site.read_with(tokenizer_with(["odd"]), template_that_looks_for("odd"))
         reason, _ = site.ask(SiteRequest("size", terms=TERMS), model.weights)
         assert reason == "wrong_manifest"
+
+
+@pytest.mark.usefixtures("_quick_sites")
+def test_held_out_rows_are_measured_without_subnormal_numbers(bases, tmp_path, monkeypatch):
+    model = adapted(bases["gpt2"])
+    left = []
+    monkeypatch.setattr(protected, "held_out_loss", lambda *_: left.append(torch.tensor(1e-30) * 1e-10) or 1.0)
+    file, held_out = write(tmp_path / "a.csv", PAIRS[:3]), write(tmp_path / "b.csv", PAIRS[3:5])
+    with Served(file, tmp_path, model.shape, tokenizer_with(), held_out=held_out) as site:
+        site.ask(SiteRequest("gradient", terms=TERMS, schedule=SCHEDULE), model.weights)
+    assert left == [0]
 
 
 def test_rows_are_computed_without_subnormal_numbers_in_every_thread(bases):
@@ -174,10 +156,8 @@ def test_rows_are_computed_without_subnormal_numbers_in_every_thread(bases):
     torch.set_num_threads(2)
     try:
         with model.get_submodule("wte").register_forward_pre_hook(lambda *_: left.append((least * 1e-10).max())):
-            clipper = clipping.Clipper("fp32")
-            clipper.sum(model, [random_rows(1)], [1.0], lambda: None)
-            clipper.mean_loss(model, random_rows(1), [], lambda: None)
-            clipper.try_out(model, 20)
+            clipper = clipping.Clipper(model, "fp32", 16)
+            clipper.sum(model, [random_rows(1, lengths=(9, 10))], go_on)
         assert (least * 1e-10).min() > 0  # other work is as before
     finally:
         torch.set_num_threads(threads)
