@@ -17,6 +17,7 @@ from fedgpt2.data.preparation.rendering import BAD, is_bad, remarks_on, rendered
 from fedgpt2.data.reading_report import NO_ANSWER, NO_ROOM
 from fedgpt2.data.sites.sealed_set import Record
 from fedgpt2.data.sites.terms import UNLISTED, conform
+from fedgpt2.errors import TokenizerError
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.chat.placeholders import BlindTemplate
 from fedgpt2.model.chat.template import plain_template
@@ -78,11 +79,14 @@ class RowMaker:
         fitted = Fitted(record.place, content, remarks=differences)
         if UNLISTED in differences:
             return replace(fitted, left_out=UNLISTED)
-        if isinstance(content, Chat):
-            fitted = self._conversation(fitted, content)
-        else:
-            whole = self._example(content[: _TOKEN_CHARACTERS * UNIT_TOKENS])
-            fitted = replace(fitted, rows=list(in_pieces(whole, self._seq_len + 1, self._run.begin)))
+        try:
+            if isinstance(content, Chat):
+                fitted = self._conversation(fitted, content)
+            else:
+                whole = self._example(content[: _TOKEN_CHARACTERS * UNIT_TOKENS])
+                fitted = replace(fitted, rows=list(in_pieces(whole, self._seq_len + 1, self._run.begin)))
+        except TokenizerError:
+            return replace(fitted, left_out="make the tokeniser fail")
         is_known = all(row.tokens.max() < self._vocab_size for row in fitted.rows)
         return fitted if is_known else replace(fitted, rows=(), left_out=_BEYOND)
 
@@ -112,7 +116,7 @@ class RowMaker:
 def usable_examples(
     contents: Iterable[str | Chat], run: Manifest, tokenizer: Tokenizer, *, seq_len: int, vocab_size: int
 ) -> list[Example]:
-    """Return the rows that a protected run makes of some `contents`. Raises ChatTemplateError or TokenizerError."""
+    """Return the rows that a protected run makes of some `contents`. Raises ChatTemplateError."""
     with closing(RowMaker(run, tokenizer, Terms(), seq_len=seq_len, vocab_size=vocab_size)) as maker:
         return [row for content in contents for each in maker.of_unit([Record(content)]) for row in each.rows]
 
