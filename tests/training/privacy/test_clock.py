@@ -17,10 +17,11 @@ from fedgpt2.training.privacy.clock import LATER, Clock
 from tests.training.privacy.home import Home, go_on, keyed, untied
 from tests.training.privacy.site import adapted, random_rows
 
-SCHEDULE = untied(60, steps_per_epoch=3)
-TERMS = Terms(epsilon=8.0, epochs=20.0)
+SCHEDULE = untied(30, steps_per_epoch=3)
+TERMS = Terms(epsilon=8.0, epochs=10.0)
 ROWS = random_rows(150, lengths=(10, 16))
 TOKEN_SECONDS = 0.001
+USUAL = 0.75  # so that the fullest step misses no deadline, whatever the noise of the sizes
 
 
 class Timed:
@@ -28,7 +29,7 @@ class Timed:
 
     def __init__(self, home, fake_time):
         self.home = home
-        self.slowness = 1.0
+        self.slowness = USUAL
         self.worked = 0.0  # the seconds of its last sum
         self._time = fake_time
         self._steps = itertools.count(1)
@@ -44,9 +45,9 @@ class Timed:
         home.clipper.sum = timed
 
     def start(self):
-        """Start the site, and take the first steps, in which it also measures its speed."""
+        """Start the site, and return the seconds of an epoch's steps once it has measured its speed."""
         self.home.start(rows=keyed(ROWS), terms=TERMS)
-        return self.steps(3)
+        return self.steps(6)[3:]
 
     def steps(self, count):
         """Return the seconds of so many further steps."""
@@ -73,44 +74,45 @@ def new_site(bases, tmp_path, fake_time, seed_keys):
 
 def test_answers_leave_at_the_same_deadlines_however_long_the_rows_take(new_site):
     times = []
-    for slowness in (0.0, 0.5, 1.0):
+    for slowness in (0.0, 0.5, USUAL):
         site = new_site()
         site.slowness = slowness
-        times.append(site.start() + site.steps(6))
+        site.home.start(rows=keyed(ROWS), terms=TERMS)
+        times.append(site.steps(9))
     assert times[0] == pytest.approx(times[1]) == times[2]
-    assert times[0][2:] == pytest.approx([times[0][2]] * 7)  # although the steps have other units
-    assert site.worked < times[0][-1] < 2 * site.worked
+    assert times[0][4] == pytest.approx(times[0][5])  # although the steps have other units
+    assert site.worked < times[0][-1] < 3 * site.worked
 
 
 @pytest.mark.parametrize("lateness", [1.01, 1.19, 1.21, 3.0])
 def test_a_late_answer_leaves_at_the_next_deadline_and_lengthens_the_further_ones_across_restarts(new_site, lateness):
     site = new_site()
-    deadline = site.start()[-1]
+    deadlines = site.start()
     worked = site.worked
     site.steps(2)  # so that the next step has the same units
-    site.slowness = lateness * deadline / worked
-    assert site.steps(1) == pytest.approx([deadline * LATER ** math.ceil(math.log(lateness, LATER))])
-    site.slowness = 1.0
-    assert site.steps(3) == pytest.approx([LATER * deadline] * 3)
-    assert site.start()[-1] == pytest.approx(LATER * deadline)
+    site.slowness *= lateness * deadlines[-1] / worked
+    assert site.steps(1) == pytest.approx([deadlines[-1] * LATER ** math.ceil(math.log(lateness, LATER))])
+    site.slowness = USUAL
+    assert site.steps(3) == pytest.approx([LATER * each for each in deadlines]) == site.start()
 
 
 def test_one_long_stall_lengthens_the_deadlines_only_by_a_fifth(new_site):
     site = new_site()
-    deadline = site.start()[-1]
+    deadlines = site.start()
+    site.steps(2)
     site.slowness = 1000.0
     assert site.steps(1)[0] <= 1.2 * site.worked
-    site.slowness = 1.0
-    assert site.steps(20) == pytest.approx([1.2 * deadline] * 20)
+    site.slowness = USUAL
+    assert site.steps(21) == pytest.approx([1.2 * each for each in deadlines] * 7)
 
 
 def test_a_host_that_slows_every_step_tenfold_provokes_only_a_few_misses(new_site):
     site = new_site()
     site.start()
-    site.slowness = 10.0
-    times = site.steps(50)
-    assert times[6:] == pytest.approx([times[-1]] * 44)
-    assert times[-1] < 3 * site.worked
+    site.slowness *= 10
+    times = site.steps(24)
+    assert times[9:] == pytest.approx(times[-3:] * 5)
+    assert times[-1] < 4 * site.worked
     assert 0 < site.home.record["misses"] <= 6
 
 

@@ -69,7 +69,9 @@ def test_the_pieces_of_a_long_text_are_clipped_together(first_step):
 def test_the_records_of_a_person_are_clipped_together(first_step):
     others = [each | {"patient": each["text"]} for each in NOTES]
     visits = [{"text": f"Visit {number}: the cough has not stopped.", "patient": "Zoe"} for number in range(12)]
-    with_person, without = (first_step(records, person="patient")[0] for records in ([*visits, *others], others))
+    with_person, without = (
+        first_step(records, person="patient", column="text")[0] for records in ([*visits, *others], others)
+    )
     assert float((with_person - without).norm()) == ONE
 
 
@@ -106,7 +108,7 @@ def test_a_person_with_a_row_that_fails_counts_as_zero_and_the_cause_appears_at_
     others = [each | {"patient": each["text"]} for each in NOTES]
     visits = [{"text": text, "patient": "Zoe"} for text in ("Bed 7 is ill.", "Bed ~~~~~~ ill.")]
     (with_person, lines), (without, other_lines) = (
-        first_step(records, person="patient") for records in ([*visits, *others], others)
+        first_step(records, person="patient", column="text") for records in ([*visits, *others], others)
     )
     assert torch.equal(with_person, without)
     assert [sum(cause in line for line in each) for each in (lines, other_lines)] == [1, 0]

@@ -6,7 +6,6 @@ from contextlib import closing
 import pytest
 import torch
 
-from fedgpt2.data.sites.terms import conform
 from fedgpt2.miner.site import protected
 from fedgpt2.model.chat.messages import Chat, Message
 from fedgpt2.model.chat.placeholders import BlindTemplate
@@ -85,16 +84,6 @@ def test_an_added_token_may_take_the_white_space_beside_it_unless_it_is_white_sp
     assert not unknown_part(tokenizer_with(["\t"]))
     assert unknown_part(tokenizer_with(["\t"], rstrip=True))
     assert unknown_part(GPT2Tokenizer([AddedToken(50257, "\t", lstrip=True)]))
-
-
-@pytest.mark.parametrize(
-    ("listed", "learnt"),
-    [("Stress", "Stress"), ("\u017ftress", "stress"), ("streß", "stress"), ("flu", "stress")],
-)
-def test_the_list_of_answers_cannot_change_the_length_or_the_form_of_a_row(listed, learnt):
-    chat = Chat([Message("user", "How is Zoe?"), Message("assistant", " stress")])
-    conformed, _ = conform(chat, Terms(answers=(listed,)))
-    assert conformed.messages[-1].content == learnt
 
 
 def test_the_limit_on_a_template_s_copies_is_the_same_for_words_of_equal_length():

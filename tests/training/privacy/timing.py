@@ -43,13 +43,12 @@ class Host:
     def times(self, are_slow):
         """Return the seconds of each step of a new site, given whether the weights of each select its name."""
         with closing(Home(next(self._folders), self._model)) as home:
-            if self._is_fake:
-                home.remember_sums()
             compute = home.clipper.sum
+            nothing = compute(self._model, [], go_on)
 
             def slowed(model, units, check):
                 began = self._time.monotonic()
-                result = compute(model, units, check)
+                result = nothing if self._is_fake else compute(model, units, check)
                 if self._is_fake:
                     self._time.sleep(_FAKE_SECONDS[0] + _FAKE_SECONDS[1] * sum(len(rows[0]) for rows in units))
                 if is_slow and any(rows[0] is ROWS[0] for rows in units):
