@@ -66,6 +66,7 @@ def test_weights_that_slow_a_name_tell_it_only_without_the_deadlines(bases, tmp_
 @pytest.mark.slow(ci=False)
 @pytest.mark.usefixtures("seed_keys")
 def test_the_same_holds_by_the_real_clock(bases, tmp_path, monkeypatch):
+    """This needs an idle machine: on a busy one, the noise of the times hides the name without deadlines too."""
     host = Host(tmp_path, adapted(bases["gpt2"], 0.05))
     with_deadlines = host.found(10)
     monkeypatch.setattr(clock, "wait", lambda *_: None)
