@@ -135,7 +135,7 @@ def test_a_batch_keeps_every_field():
     assert found == batches
     assert (found[0][2].place, found[0][2].others, found[0][2].side) == ("row 2", {"id": "x"}, "train")
     # a new field needs a place in the frames
-    assert Chat.__struct_fields__ == ("messages", "tools", "variables", "place", "records", "others", "side")
+    assert Chat.__struct_fields__ == ("messages", "tools", "variables", "place", "others", "side")
     assert Message.__struct_fields__ == ("role", "content", "further", "use")
 
 

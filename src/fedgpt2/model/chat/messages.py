@@ -1,6 +1,6 @@
 """The messages of a conversation, as a chat template gets them. No I/O."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Literal
@@ -59,7 +59,6 @@ class Chat(msgspec.Struct, frozen=True):
     tools: Sequence[dict[str, Any]] = ()  # the JSON schemas of the functions that the assistant may call
     variables: dict[str, Any] = {}  # `chat_template_kwargs`, such as {"enable_thinking": False}
     place: str = ""  # in its file, such as "line 7"
-    records: Sequence[Mapping[str, Any]] = ()  # from which it was read, with all columns; only at a protected site
     others: dict[str, Any] = {}  # the values of the columns that are not read, as JSON has them
     side: Side = ""
 

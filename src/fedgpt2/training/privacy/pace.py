@@ -40,6 +40,9 @@ class _Mean(NamedTuple):
     targets: float
 
 
+_UNSEEN = _Mean(units=100, rows=1, tokens=64, targets=32)  # of a site whose sizes do not show through the noise
+
+
 def reading_seconds(units: int) -> float:
     """Return the time in which a site renders and tokenises about so many short `units`."""
     return _READING_SECONDS[0] + _READING_SECONDS[1] * units
@@ -84,13 +87,16 @@ class Pace:
 
 def _mean_of(sizes: Sizes) -> _Mean:
     histograms = np.reshape(sizes.cells[:-1], (-1, len(EDGES)))
-    is_certain = (histograms > _CERTAIN * sizes.deviation) | (histograms == histograms.max(1, keepdims=True))
-    if histograms.max(1).min() < _CERTAIN * sizes.deviation / 2:  # too few units to tell; missed deadlines will
-        return _Mean(1, 1, 1, 1)
+    is_certain = histograms > _CERTAIN * sizes.deviation
     beside = np.pad(is_certain, ((0, 0), (1, 1)))
     is_likely = (beside[:, :-2] | beside[:, 2:]) & (histograms > _LIKELY * sizes.deviation)
     kept = histograms * (is_certain | is_likely)
-    return _Mean(kept.sum(1).mean() / max(_LEAST_WEIGHT, sizes.weight), *(kept @ EDGES / kept.sum(1)))
+    counts = kept.sum(1)
+    units = min(_CERTAIN * sizes.deviation, _UNSEEN.units)
+    if counts.any():
+        units = counts[counts > 0].mean() / max(_LEAST_WEIGHT, sizes.weight)
+    means = (each @ EDGES / each.sum() if each.any() else guess for each, guess in zip(kept, _UNSEEN[1:], strict=True))
+    return _Mean(units, *means)
 
 
 def _made_up(model: Network, tokens: int, targets: int) -> Example:
