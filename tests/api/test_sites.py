@@ -17,6 +17,7 @@ from fedgpt2.protocol.identity.wallet import open_hotkey
 from fedgpt2.system.free_ports import free_ports
 from tests.api.test_join import Seen, until
 from tests.support.pasting import pasted
+from tests.support.sites import code_in
 
 QUIET = {"device": "cpu", "observer": fedgpt2.Observer()}
 MODEL = "1x2x8x32"
@@ -47,21 +48,31 @@ def run(tmp_path_factory):
     folder = tmp_path_factory.mktemp("sites")
     validator = open_hotkey(Wallet(path=str(folder / "wallets")), create=True, notice=print)
 
+    seen = Seen()
+    ports = dict(zip(("large", "small"), free_ports(2), strict=True))
+
     def site(name, own):
         wallet = {"path": folder / "wallets", "hotkey": name}
-        axon = {"port": 0, "validators": [validator.ss58_address]}
-        return fedgpt2.start_miner(data={"own": own}, wallet=wallet, axon=axon, run={"dir": folder}, **QUIET)
+        axon = {"port": ports[name], "validators": [validator.ss58_address]}
+        terms = {"code": until(lambda: code_in(" ".join(seen.announced)))}
+        return fedgpt2.start_miner(
+            data={"own": own}, wallet=wallet, axon=axon, terms=terms, run={"dir": folder}, **QUIET
+        )
 
-    with site("large", write(folder / "large.jsonl", 40)) as large, site("small", SMALL) as small:
-        return fedgpt2.run_validator(
+    with ThreadPoolExecutor(1) as threads:
+        validating = threads.submit(
+            fedgpt2.run_validator,
             data={"sites": 2, "source": write(folder / "example.jsonl", 30)},
-            axons=[large.address, small.address],
+            axons=list(map(str, ports.values())),
             model={"preset": MODEL},
             epochs=1,
             wallet={"path": folder / "wallets"},
             run={"dir": folder / "run", "threads": 1},
-            **QUIET,
+            device="cpu",
+            observer=seen,
         )
+        with site("large", write(folder / "large.jsonl", 40)), site("small", SMALL):
+            return validating.result()
 
 
 def refusal(capsys, *argv):
@@ -228,7 +239,11 @@ def test_each_site_prompts_the_model_with_its_own_system_message_which_the_expor
     with ThreadPoolExecutor(1) as threads:
         training = threads.submit(fedgpt2.train, data={"source": rows("Be a host."), "sites": 2}, **host)
         link = until(lambda: re.search(r"fedgpt2://\S+", " ".join(seen.announced)))[0]
-        fedgpt2.run_miner(validator=link, data={"own": rows("Be a guest.")}, keep="models", **settings("guest"))
+        guest = settings("guest") | {"validator": link, "data": {"own": rows("Be a guest.")}, "keep": "models"}
+        with pytest.raises(UsageError, match=r"--terms\.code") as refused:
+            fedgpt2.run_miner(**guest)
+        assert not list(tmp_path.glob("guest/**/sent.log"))
+        fedgpt2.run_miner(terms={"code": code_in(str(refused.value))}, **guest)
         run = training.result()
 
     (received,) = tmp_path.glob("models/run-*")

@@ -31,6 +31,7 @@ from fedgpt2.model.tokenizer.bpe_training import train_bpe
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.model.tokenizer.interface import END_OF_TEXT
 from tests.support.pasting import pasted
+from tests.support.sites import code_in
 from tests.support.waiting import TIMEOUT
 
 from .federation import Federation, free_port
@@ -208,7 +209,8 @@ def play(seen, port, wiretap, model_flags):
     seen.programs["host"] = trainer
 
     def join(machine, *flags):
-        return machine.start("join", link, "--data.own", machine.file.name, "--data.column", machine.column, *flags)
+        own = ["--data.own", machine.file.name, "--data.column", machine.column]
+        return machine.start("join", link, *own, "--terms.code", code_in(trainer.out), *flags)
 
     def look(paths, when):
         seen.pages |= read_pages(page, ["/", "/run", "/settings", "/invitation", *paths], OUTSIDER, when)

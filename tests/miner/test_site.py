@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from fedgpt2.api.settings import from_python
 from fedgpt2.config import Limits, MinerConfig, ValidatorConfig
 from fedgpt2.data.dataset import RemoteData
+from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import PeerError, Reason
 from fedgpt2.event_loop import Stop
 from fedgpt2.miner.program import run_miner
@@ -21,7 +22,7 @@ from fedgpt2.network.link.axon_client import AxonClient, open_session
 from fedgpt2.network.link.blobs import Incoming
 from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import MANIFEST_CODEC, STRATEGY, Contribution, Failure, decode
-from fedgpt2.protocol.sites import Size
+from fedgpt2.protocol.sites import Size, Terms
 from fedgpt2.validator.sites.manifest import manifest_for
 from tests.support.waiting import TIMEOUT
 
@@ -68,9 +69,10 @@ def site(tmp_path, signers):
         "device": "cpu",
         "privacy": {"epsilon": "off"},
     }
-    config = from_python(MinerConfig(), None, settings)
     tokenizer = GPT2Tokenizer()
     corpus = RemoteData(manifest_for(ValidatorConfig(), tokenizer, plain_template(), SHAPE.block_size), tokenizer)
+    code = RunTerms(SHAPE, corpus.manifest, Terms(), tokenizer).code
+    config = from_python(MinerConfig(), None, settings | {"terms": {"code": code}})
 
     @asynccontextmanager
     async def start():

@@ -5,7 +5,6 @@ Each expected value is one that the release itself wrote. test_accounts.py has t
 
 import asyncio
 import json
-import math
 import shutil
 import sqlite3
 import urllib.request
@@ -20,13 +19,10 @@ from safetensors.torch import load_file
 
 import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.config import DataSource, Privacy
-from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.errors import SetupError, UsageError
-from fedgpt2.miner.site.privacy_account import Account, account_file, statement
+from fedgpt2.miner.site.data_sets import account_file
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.run.migration.in_place import upgrade
-from fedgpt2.training.privacy.accounting import cost_of
 from fedgpt2.validator.migrated_accounts import RANKING_CONVERSION
 from tests.federation.federation import Federation, free_port, write_corpus
 from tests.federation.program import start_server, wait_until
@@ -47,6 +43,7 @@ from tests.released.archives import (
     write_hotkey,
 )
 from tests.support.platforms import needs_world
+from tests.support.sites import budgets
 from tests.support.waiting import TIMEOUT
 from tests.world.machines import play
 from tests.world.test_sites import said
@@ -60,7 +57,6 @@ ALL = [*RECORDED, *GEMMA_FLAGS, "wrapped", "host", "run", "project/whole", "proj
 BY_TRAIN = {"trained", "llama", "direct", "lora", "chats", "joined", "invited", "complete", "overfitted", "interrupted"}
 ON_SAMPLE = {"default", "wan", "third", "planned", "leader", "follower"}
 GONE_KEYS = {"tau", "power", "clean_rounds"}  # of the ranking's settings before 0.8; the entries keep them
-PROTECTED_IN_0_9 = DataSource(make_eleventh.HOSTS_ROWS), DataSource(make_eleventh.VISITS, person=make_eleventh.PERSON)
 
 pytestmark = pytest.mark.usefixtures("examined_here")
 
@@ -364,25 +360,14 @@ def test_a_run_of_0_8_or_0_9_goes_on_with_its_sequences_sites_or_miners(federati
         assert [row["train_loss"] for row in now] == pytest.approx([row["train_loss"] for row in wanted], abs=1e-4)
 
 
-def spent_in(file):
-    """What each row has spent according to an account, by its hash."""
-    with closing(sqlite3.connect(file)) as account:
-        return dict(account.execute("SELECT row, cost FROM spent"))
-
-
 @needs_world
 @runs(["protected"])
 def test_a_protected_run_ends_with_the_noise_and_the_spent_budgets_of_its_release(federation, as_made):
-    before = spent_in(account_file())
+    assert all(0 < each["epsilon"] < make_tenth.EPSILON - 1 for each in budgets().values())
     play(make_tenth.finish_protected, ".", log=print)
 
     assert len(federation.rows(as_made)) == len(read("protected.resumed.jsonl"))
-    spent = spent_in(account_file())
-    assert sum(spent.values()) == pytest.approx(sum(spent_in("protected.finished.sqlite").values()))
-    assert sum(spent.values()) > sum(before.values()) > 0
-    for file in make_tenth.SITE_FILES[as_made].values():
-        said_of_it = statement(read_units(DataSource(file)), Privacy(str(make_tenth.EPSILON)))
-        assert "next to nothing" in said_of_it
+    assert [each["epsilon"] for each in budgets().values()] == pytest.approx([make_tenth.EPSILON] * 2)
 
     # Another processor's rounding grows tenfold in each round, so only the first new gradient can be compared. But a
     # step without rows is nothing but noise, which is the same everywhere.
@@ -400,9 +385,9 @@ def stored_in_account(query):
 
 @needs_world
 @runs(["persons"])
-def test_a_protected_run_of_0_9_ends_and_each_row_and_person_pays_once(federation, as_made):
+def test_a_protected_run_of_0_9_ends_and_each_site_pays_exactly_its_epsilon(federation, as_made):
     then, done = read("persons.resumed.jsonl"), ELEVENTH_ROUNDS[as_made]
-    before, answered = spent_in(account_file()), stored_in_account("SELECT run, step, digest FROM steps")
+    answered = stored_in_account("SELECT run, step, digest FROM steps")
     assert max(step for _, step, _ in answered) == done + 1  # the sites must repeat this answer, at no cost
     play(make_eleventh.finish_persons, ".", log=print)
 
@@ -410,28 +395,12 @@ def test_a_protected_run_of_0_9_ends_and_each_row_and_person_pays_once(federatio
     assert fedgpt2.open_run(as_made).finished
     assert len(rows) == len(then)
     assert answered < stored_in_account("SELECT run, step, digest FROM steps")
-    assert stored_in_account("SELECT weight, paid FROM members") == {(1.0, 1.0)}
-    spent = spent_in(account_file())
-    assert spent == pytest.approx(spent_in("persons.finished.sqlite"))
-    assert spent.keys() == before.keys()
-    assert sum(spent.values()) > sum(before.values()) > 0
-    for source in PROTECTED_IN_0_9:
-        units = read_units(source).all
-        with closing(Account(account_file(), math.inf, units)) as account:
-            costs = account.spent(units)
-        trained = [costs[unit.key] for unit in units if not unit.is_held_out]
-        assert len(trained) > 30
-        assert trained == pytest.approx([cost_of(make_tenth.EPSILON)] * len(trained))
+    spent = {each["unit"]: each["epsilon"] for each in budgets().values()}
+    assert spent == pytest.approx({"row": make_tenth.EPSILON, "person": make_tenth.EPSILON})
 
     # as above, only the repeated answer and the first new one are the same on every processor
     found, wanted = ([row["norm"] for row in each[done : done + 2]] for each in (rows, then))
     assert found == pytest.approx(wanted, rel=2e-3)
-
-
-@runs(["persons"])
-def test_a_site_finds_what_its_rows_or_persons_have_spent_in_an_unfinished_run_of_0_9(as_made):
-    for source in PROTECTED_IN_0_9:
-        assert "have spent up to ε = 302.4" in statement(read_units(source), Privacy(str(make_tenth.EPSILON)))
 
 
 @runs(["speculated"])
@@ -470,5 +439,5 @@ def test_a_new_run_finds_the_budgets_that_the_same_rows_have_spent_under_0_8(as_
         return host, site
 
     host, site = play(scene, ".", log=print)
-    assert said(site, "have spent up to", "next to nothing")
+    assert said(site, "has spent", "next to nothing")
     assert not host.records

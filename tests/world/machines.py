@@ -48,6 +48,7 @@ from fedgpt2.training.privacy import clock as site_clock
 from fedgpt2.validator.step.best_weights import BestWeights
 from fedgpt2.validator.step.evaluation import Evaluation
 from tests.support.precision import without_bf16
+from tests.support.sites import code_in
 from tests.world.clock import Clock, VirtualLoop, Workers, spend
 from tests.world.hardware import FORWARD, FORWARD_WITH_BASE, Network, Resource, Site
 
@@ -299,6 +300,7 @@ class Machine(Observer):
         self.costs = Costs()
         self.is_cold = True  # whether its program has yet to compute a gradient
         self.link = asyncio.get_running_loop().create_future()  # that it has printed for friends
+        self.code = ""  # of the terms that it has printed last
         self.sends_junk = False  # at once, in place of each gradient
         self.sends_nan = False  # as one value of each gradient
         self.noise = torch.Generator().manual_seed(len(world.machines))
@@ -309,6 +311,7 @@ class Machine(Observer):
         self.lines.append(line)
         if (link := re.search(r"fedgpt2://\S+", line)) and not self.link.done():
             self.link.set_result(link[0])
+        self.code = code_in(line) or self.code
         self._log(line)
 
     def announce(self, line):
@@ -358,13 +361,14 @@ class Machine(Observer):
         return self.start(partial(serve_validator, config, shown=self))
 
     def join(self, host, flags=None):
-        """Start `fedgpt2 join` as soon as `host` has printed its link."""
+        """Start `fedgpt2 join` as soon as `host` has printed its link; a site agrees to the terms by then."""
         if own := (flags or {}).get("data.own"):  # a site has a key for each file, which no seed would repeat
             name = site_wallet(Wallet(), own).hotkey
             self.hotkey = _write_hotkey(self.folder / "keys" / "default", name, f"{self.name}-{Path(own).stem}")
 
         async def joined(stop):
-            given = self._own() | {"validator": await asyncio.shield(host.link), "name": self.name} | (flags or {})
+            given = self._own() | {"validator": await asyncio.shield(host.link), "name": self.name}
+            given |= ({"terms.code": host.code} if own else {}) | (flags or {})
             config = from_python(JoinConfig(), None, _nested(given | {"keep": str(self.folder / "models")}))
             await run_miner(part_of(config, MinerConfig), stop, self.notice)
 

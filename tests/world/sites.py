@@ -185,6 +185,9 @@ class _Stage:
     async def _arrive(self, machine, seconds):
         async with self._turns[machine]:
             await asyncio.sleep(seconds)
+            host = self.machines[HOST]
+            while self._recipe.is_listed and machine is not host and not (host.code or self._is_over):  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_SECONDS)
             self._start(machine)
             self._healed[machine] = self._world.now
 
@@ -194,7 +197,7 @@ class _Stage:
         own = {"data.own": file, "base.allow": [self._flags["model.init"]]}
         own["privacy.epsilon"] = self._flags["privacy.epsilon"]
         if machine is not host and self._recipe.is_listed:
-            machine.mine(own | {"axon.validators": [host.hotkey]})
+            machine.mine(own | {"axon.validators": [host.hotkey], "terms.code": host.code})
         elif machine is not host:
             machine.join(host, own)
         elif self._recipe.is_listed:

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 import fedgpt2
-from fedgpt2.miner.site.privacy_account import account_file
+from fedgpt2.miner.site.data_sets import account_file
 from tests.support.platforms import needs_world
 from tests.world.sites import OFF, base_of
 from tests.world.test_protected_sites import Sites, _few_steps, _own_account  # noqa: F401

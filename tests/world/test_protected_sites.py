@@ -1,18 +1,25 @@
 """Runs whose sites protect their rows, as they do by default. A high ε lets a few rows stand for thousands."""
 
 import asyncio
+import io
 import json
 import math
+import os
+import re
 import shutil
+from contextlib import redirect_stdout
 from pathlib import Path
 
 import pytest
 
 import fedgpt2
+from fedgpt2.cli.main import main
 from fedgpt2.config import DataSource
 from fedgpt2.errors import SetupError, UsageError
+from fedgpt2.miner.site.data_sets import OverlapError
 from fedgpt2.reporting.dashboard.stored_run import read_stored
 from tests.support.platforms import needs_world
+from tests.support.sites import budgets, code_in
 from tests.world.checked import rounds
 from tests.world.sites import OFF, base_of, weights_in
 from tests.world.test_sites import advised, said
@@ -69,11 +76,11 @@ class Sites:
         self.world.failures.clear()
         return str(refused.value)
 
-    async def end_of(self, site):
+    async def end_of(self, site, kind=SetupError):
         """Return the error with which a site ends."""
         await asyncio.wait([site.task], timeout=60)
         self.world.failures.clear()
-        assert isinstance(site.task.exception(), SetupError)
+        assert isinstance(site.task.exception(), kind)
         return str(site.task.exception())
 
     def stored(self):
@@ -96,13 +103,13 @@ def test_a_run_learns_of_no_loss_and_every_site_gets_the_model_with_its_card(run
     assert not any(record.train_loss or record.val_loss or record.tokens for record in records)
 
     start = read_stored(sites.host.folder).presence.start
-    assert (start.rounds, start.protected_epochs, start.site_units) == (8, 2, "rows")
+    assert (start.rounds, start.protected_epochs, start.site_units) == (8, 2, "records")
 
     assert said(sites.ada, "privacy", "ε = 400")
     assert said(sites.ada, "members", "host", "Ada")
     assert said(sites.ada, "length", "2 epochs")
     assert said(sites.ada, "held-out rows", "when you joined")
-    assert not list(sites.ada.folder.glob("*/answers/*/*"))
+    assert not [*sites.ada.folder.glob("*/answers/*/*"), *sites.ada.folder.rglob("sealed")]
 
     export = sites.host.folder / "export"
     (got,) = (sites.ada.folder / "models").glob("run-*")
@@ -134,11 +141,18 @@ def test_a_host_that_goes_back_gets_the_same_answers_from_a_site_that_was_killed
     assert len(records) == 8
 
 
-def test_rows_spend_their_budget_once_in_whatever_file_and_run_unless_their_site_raises_it(run, library):
-    async def scene(world):
-        await Sites(world, library, {"privacy.epsilon": 200}, (60, 60)).start({"privacy.epsilon": 200}).finish()
+def test_a_copy_of_a_file_spends_no_second_budget_unless_its_site_raises_it(run, library):
+    low = {"privacy.epsilon": 200}
 
-        again = Sites(world, library, {"privacy.epsilon": 400}, (60, 60), "second").start({"privacy.epsilon": 200})
+    async def scene(world):
+        first = await Sites(world, library, low, (60, 60)).start(low).finish()
+        names = {files: each["name"] for each in budgets().values() for files in each["files"]}
+        hosts, adas = ({"privacy.same_as": [names[first.files[each]]]} for each in (first.host, first.ada))
+
+        again = Sites(world, library, hosts, (60, 60), "second").start(low)
+        assert "--privacy.same_as" in await again.end_of(again.ada, OverlapError)
+        assert not said(again.host, "Ada")
+        again.join(again.ada, low | adas)
         assert "Ada" in await again.refusal()
         assert not again.host.records
         assert "no rows" in await again.end_of(again.ada)
@@ -149,6 +163,19 @@ def test_rows_spend_their_budget_once_in_whatever_file_and_run_unless_their_site
         return again.stored()
 
     assert len(run(scene)) == 8
+    assert [each["epsilon"] for each in budgets().values()] == pytest.approx([380] * 4, abs=20)
+
+
+@pytest.mark.slow
+def test_a_site_counts_all_its_records_although_it_shares_them_with_a_set_that_is_kept_apart(run, library):
+    async def scene(world):
+        await Sites(world, library, rows=(60, 60)).start().finish()
+        apart = {"privacy.apart_from": list(budgets())}
+        again = await Sites(world, library, apart, (60, 60), "second").start(HIGH | apart).finish()
+        return again.stored()
+
+    assert all(50 <= site.sequences <= 62 for site in run(scene)[0].sites)
+    assert [each["epsilon"] for each in budgets().values()] == pytest.approx([400] * 4, abs=0.01)
 
 
 def test_a_host_that_turns_protection_off_gets_nothing_from_a_site_that_has_not(run, library):
@@ -170,7 +197,7 @@ def test_a_host_that_turns_protection_off_gets_nothing_from_a_site_that_has_not(
     ("flags", "advice"),
     [
         ({"lora.rank": 0}, ("--lora.rank 64", "--privacy.epsilon off")),
-        ({"privacy.epsilon": 50}, ("rows", "collect more", "--privacy.epsilon off")),
+        ({"privacy.epsilon": 50}, ("records", "collect more", "--privacy.epsilon off")),
         ({"rounds": 5}, ("--epochs",)),
         ({"epochs": 1.5}, ("whole",)),
     ],
@@ -264,13 +291,13 @@ def test_each_site_compares_its_rows_with_the_terms_at_home(run, library, tmp_pa
 
     sites = run(scene)
     assert said(sites.ada, "answers: yes, no")
-    assert said(sites.ada, "1 of your rows", "line 51", "not on the run's list")
+    assert said(sites.ada, "1 of your records", "line 51", "not on the run's list")
     assert not said(sites.host, "line 51")
     if privacy is OFF:
         assert said(sites.host, "Ada", "--terms")
         assert not sites.host.records
         return
-    assert said(sites.ada, "25 of your rows", "spells otherwise")
+    assert said(sites.ada, "25 of your records", "spells otherwise")
     for folder in (sites.host.folder / "export", *(sites.ada.folder / "models").glob("run-*")):
         assert (folder / "system_message.txt").read_text() == "Say yes or no."
 
@@ -302,7 +329,7 @@ def test_a_host_can_demand_persons_who_then_count_once_and_are_named_on_the_card
 
     sites = run(scene)
     assert all(50 <= site.sequences <= 62 for site in sites.stored()[0].sites)
-    assert said(sites.ada, "of your 60 persons have spent up to ε = 400.0")
+    assert said(sites.ada, "ada.csv has spent ε = 400.0")
     assert said(sites.host, "each person is protected")
     (got,) = (sites.ada.folder / "models").glob("run-*")
     assert "any one person" in (got / "README.md").read_text()
@@ -330,22 +357,57 @@ def test_a_site_with_a_code_works_only_under_those_terms(run, library):
 
 
 @pytest.mark.slow
-def test_a_site_that_reads_its_file_otherwise_stops_before_it_pays_and_says_what_is_spent(run, library, tmp_path):
-    own = write_visits(tmp_path / "ada.csv", 100, 30)
-    flags = HIGH | {"data.person": "none"}
-
+@pytest.mark.parametrize("change", ["deleted", "replaced", "spoilt"])
+def test_a_begun_run_goes_on_with_its_sealed_sets_and_its_commands_can_be_repeated(run, library, tmp_path, change):
     async def scene(world):
-        sites = Sites(world, library, {"epochs": 4})
-        sites.files[sites.ada] = own
-        await rounds(sites.start(flags).host, 1)
+        sites = Sites(world, library, {"epochs": 2}).start()
+        await rounds(sites.host, 2)
         await sites.ada.end()
-        before = said(sites.ada, "have spent up to", "what is left")
-        sites.join(sites.ada, flags | {"data.column": "question,patient"})
-        assert "--data.column" in await sites.end_of(sites.ada)
-        assert said(sites.ada, "have spent up to") == before
-        sites.join(sites.ada, flags)
+        await sites.host.end()
+        sealed = {file: file.read_bytes() for file in tmp_path.rglob("sealed")}
+        assert len(sealed) == 2
+        for number, file in enumerate(sites.files.values(), 2):
+            os.remove(file)
+            if change != "deleted":
+                shutil.copy(library.own_data(number, 90, 24) if change == "replaced" else __file__, file)
+
+        await rounds(sites.start().host, 2)
+        await sites.ada.end()
+        sites.join(sites.ada, HIGH | {"validator": new_link(sites.host)})
+        await rounds(sites.host, 2)
+        assert {file: file.read_bytes() for file in sealed} == sealed
         await sites.finish()
-        assert said(sites.ada, "have spent up to ε = 400.0")
+        assert said(sites.ada, "when you joined")
+        assert not list(sites.ada.folder.rglob("sealed"))
+
+        spent = budgets()
+        await sites.start().host.wait()
+        await sites.ada.end()
+        assert budgets() == spent
+        return sites.stored()
+
+    records = run(scene)
+    assert len(records) == 8
+    assert len({tuple(site.sequences for site in record.sites) for record in records}) == 1
+    assert [each["epsilon"] for each in budgets().values()] == pytest.approx([400] * 2, abs=0.01)
+
+
+def new_link(host):
+    with redirect_stdout(io.StringIO()) as printed:
+        assert main(["invite", "--run.dir", str(host.folder)]) == 0
+    return re.search(r"fedgpt2://\S+", printed.getvalue())[0]
+
+
+@pytest.mark.slow
+def test_a_site_without_a_code_ends_with_the_terms_and_has_sent_and_spent_nothing(run, library):
+    async def scene(world):
+        sites = Sites(world, library).start(HIGH | {"terms.code": ""})
+        code = code_in(await sites.end_of(sites.ada, UsageError))
+        assert said(sites.ada, "privacy", "ε = 400")
+        assert not list(sites.ada.folder.glob("*/sent.log"))
+        assert not any(each["epsilon"] for each in budgets().values())
+        sites.join(sites.ada, HIGH | {"terms.code": code})
+        await rounds(sites.host, 1)
 
     run(scene)
 

@@ -4,7 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from fedgpt2 import event_loop
-from fedgpt2.cli.site_questions import answered
+from fedgpt2.cli.site_questions import answered, ask
 from fedgpt2.config import DataSource, MinerConfig
 from fedgpt2.config.site_restrictions import check_site
 from fedgpt2.config.site_terms import AgreedTerms
@@ -33,11 +33,11 @@ def agreed(config: MinerConfig, own: DataSource) -> MinerConfig | None:
     if not code:
         return None
     try:
-        answer = input("Train on these rows under these terms? [y/N] ")
+        answer = ask("Train on these rows under these terms? [y/N] ")
     except (EOFError, KeyboardInterrupt):
         print()
         return None
-    return replace(config, terms=AgreedTerms(code)) if answer.strip().lower() in ("y", "yes") else None
+    return replace(config, terms=AgreedTerms(code)) if answer.lower() in ("y", "yes") else None
 
 
 async def _show(config: MinerConfig, stop: Stop) -> str:

@@ -18,7 +18,16 @@ C = TypeVar("C", MinerConfig, TrainConfig)
 
 def can_ask() -> bool:
     """Whether a person reads the output, and can type an answer. A background job would be halted for reading."""
-    return sys.stdin.isatty() and sys.stdout.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    try:
+        return sys.stdin.isatty() and sys.stdout.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    except OSError:  # the terminal is not that of this session, as after setsid
+        return False
+
+
+def ask(question: str) -> str:
+    """Return the typed answer. Raises EOFError."""
+    print(question, end="", flush=True)  # `input` would write it to stderr, which may be a file
+    return input("").strip()
 
 
 def answered(config: C, try_sealing: Callable[[C], object]) -> C:
@@ -50,7 +59,7 @@ def _answer(question: str, unanswered: Exception, choices: str = "") -> str:
     """Ask until there is an answer, which is one of the words `choices` if there are any. Raises `unanswered`."""
     while True:
         try:
-            answer = input(question).strip()
+            answer = ask(question)
         except EOFError:
             print()
             raise unanswered from None

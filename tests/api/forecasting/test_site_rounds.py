@@ -1,19 +1,16 @@
 """`fedgpt2 plan` for a run with sites."""
 
 import json
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import fedgpt2
 from fedgpt2.cli.main import main
-from fedgpt2.config import DataSource
-from fedgpt2.data.sites.protected_rows import read_units
 from fedgpt2.errors import UsageError
-from fedgpt2.miner.site.privacy_account import Account, account_file
-from fedgpt2.training.privacy.accounting import cost_of
+from fedgpt2.miner.site.data_sets import account_file
 from tests.model.families.models import save_model
+from tests.support.sites import spend
 
 RUN = {"data": {"sites": 3}, "tokens": 100_000_000, "step_tokens": 0}
 PARAMETERS = 124e6  # of the default model
@@ -99,10 +96,9 @@ def test_verify_says_how_a_sites_file_is_read_and_what_budget_it_lacks(tmp_path,
 
     fresh = verified()
     assert all(word in fresh for word in ("CSV", "question", "answer"))
-    assert "spent" not in fresh
+    assert "spent nothing" in fresh
     assert not account_file().exists()
 
-    with closing(Account(account_file(), cost_of(8.0), ())) as account:
-        account.charge("a run", [(unit, cost_of(8.0)) for unit in read_units(DataSource(source=str(file))).all])
+    spend(file, 8)
     assert "--privacy.epsilon 12.3" in verified()
     assert "next to nothing" not in verified("--privacy.epsilon", "12.3")

@@ -17,7 +17,7 @@ from fedgpt2.data.reading_report import Account
 from fedgpt2.data.sites.own_records import UnitNotNamedError, read_records
 from fedgpt2.data.sites.sealed_file import read_sealed, write_sealed
 from fedgpt2.data.sites.sealed_set import SealedSet
-from fedgpt2.errors import Reason, Refused, UsageError
+from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
 from fedgpt2.miner.site import earlier_accounts
 from fedgpt2.miner.site.data_sets import known_person, open_account, settle, statement
 from fedgpt2.protocol.public_detail import PublicDetail
@@ -90,6 +90,7 @@ class Sealing:
         self._is_trial = is_trial
         self._begun: dict[str, OwnSet] = {}
         self._new: OwnSet | None = None
+        self._fault: CorpusError | None = None
         with disk_errors(folder or Path()):
             places = sorted(folder.glob(f"{_ANSWERS}/*-*")) if folder else []
         begun = [place for place in places if self._steps_left(place.name) >= 0]
@@ -97,8 +98,13 @@ class Sealing:
         for place in begun:
             if self._run in ("", place.name):  # a new link may lead to any of them
                 self._open(place)
-        if not self._run:
-            self._new = self._seal()
+        try:
+            self._new = None if self._run else self._seal()
+        except CorpusError as error:  # which matters only if a new link leads to a new run
+            self._fault = error
+            self._run = next((run for run in self._begun if self._steps_left(run)), "")
+            if not self._run:
+                raise
         if self._new and folder and not is_trial:
             write_sealed(folder / _SEALED, self._new.sealed)
         _ = [each.sealed.digest for each in (self._new, *self._begun.values()) if each]  # now, since that takes time
@@ -109,8 +115,9 @@ class Sealing:
         return self._begun.get(self._run, self._new)
 
     def record(self, run: str, terms: str, epsilon: float) -> tuple[RunRecord, OwnSet]:
-        """Return the site's record of a run, and its set. It takes no time that depends on a unit. Also raises Refused.
+        """Return the site's record of a run, and its set. It takes no time that depends on a unit.
 
+        Also raises Refused, and CorpusError for a new run if the files could not be read.
         `run`: the run's id, followed by whatever else tells this site's part in it from all others.
         `terms`: a digest of all that must not change once a step has been answered. `epsilon`: that of the terms.
         """
@@ -118,7 +125,7 @@ class Sealing:
         found = self._begun.get(name) or self._new
         if found is None or self._folder is None:
             detail = "this site's run has ended, or its sealed set is gone, so it answers that run no more"
-            raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.RECORD_LOST)
+            raise self._fault or Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.RECORD_LOST)
         ((unit,),) = self._account.rows("SELECT unit FROM data_sets WHERE name = ?", found.name)
         place = self._folder / _ANSWERS / name
         data = found.name, unit, found.sealed.digest
@@ -144,10 +151,12 @@ class Sealing:
         return self._steps_left(self._run) == 0
 
     def close(self) -> None:
-        """Delete the sealed set if no run has taken it."""
+        """Delete the sealed set if no run has begun with it."""
         if self._folder and not self._is_trial:
             with disk_errors(self._folder):
                 (self._folder / _SEALED).unlink(missing_ok=True)
+                if self._steps_left(self._run) < 0:
+                    (self._folder / _ANSWERS / self._run / _SEALED).unlink(missing_ok=True)
 
     def _steps_left(self, run: str) -> int:
         """Return -1 for a run that has not begun."""

@@ -1,0 +1,130 @@
+"""What sites have spent under 0.8 and 0.9 still counts. test_runs.py finishes their runs."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+import fedgpt2
+from fedgpt2.cli.main import main
+from fedgpt2.errors import UsageError
+from fedgpt2.miner.site.data_sets import OverlapError, account_file
+from tests.miner.test_data_sets import advised, notes, refusal, sealed, spent, write
+from tests.released import make_eleventh, make_tenth
+from tests.released.archives import unpack
+from tests.released.make_eleventh import HOSTS_ROWS, PERSON, VISITS
+from tests.released.make_tenth import BASE, EPSILON, SITE_FILES, STATE, environment
+from tests.support.platforms import needs_world
+from tests.support.sites import budgets, snapshot
+from tests.world.machines import play
+
+FILES = {
+    "protected": [(file,) for file in SITE_FILES["protected"].values()],
+    "persons": [(HOSTS_ROWS,), (VISITS, "--data.person", PERSON)],
+}
+FLAGS = {
+    "protected": make_tenth.FLAGS["protected"] | make_eleventh.PRIVACY | {"data.source": FILES["protected"][0][0]},
+    "persons": make_eleventh.FLAGS["persons"],
+}
+
+
+@pytest.fixture(params=FILES)
+def name(request, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for variable, value in environment().items():
+        monkeypatch.setenv(variable, value)
+    unpack(request.param, tmp_path)
+    return request.param
+
+
+@pytest.fixture
+def finished(name):
+    """Their account after the run's end."""
+    for file in account_file().parent.glob("privacy.sqlite*"):
+        file.unlink()
+    shutil.copy(f"{name}.finished.sqlite", account_file())
+    return name
+
+
+def claimed(name):
+    """Return the sets of both sites' files. Under 0.8, a set cannot be ruled out before a file has matched it."""
+    first, second = FILES[name]
+    flags = advised(refusal(*first, kind=OverlapError), "--privacy.apart_from") if name == "protected" else []
+    return [sealed(*first, *flags).name, sealed(*second).name]
+
+
+def test_each_site_of_an_unfinished_run_is_a_set_with_a_part_of_the_cost_and_reading_writes_nothing(name):
+    before = snapshot(Path(STATE))
+    assert all(100 < epsilon < EPSILON - 1 for epsilon in spent().values())
+    assert sorted(each["unit"] for each in budgets().values()) == ["person" if name == "persons" else "row", "row"]
+    if name == "persons":  # as that release has said
+        assert list(spent().values()) == pytest.approx([302.4] * 2, abs=0.05)
+    file, *flags = FILES[name][1]
+    flags += ["--privacy.same_as", *budgets()] if name == "protected" else []
+    assert main(["data", "verify", "--data.sites", "2", "--model.preset", "tiny", "--data.source", file, *flags]) == 0
+    assert snapshot(Path(STATE)) == before
+
+
+def test_the_same_file_inherits_by_itself_from_its_own_run_alone(finished):
+    names = claimed(finished)
+    assert [spent()[each] for each in names] == pytest.approx([EPSILON] * 2)
+    assert [len(budgets()[each]["same_as"]) for each in names] == [1, 1]
+
+
+@pytest.mark.parametrize("name", ["protected"], indirect=True)
+def test_a_file_with_the_rows_of_two_runs_inherits_from_both(name):
+    Path("both.jsonl").write_text("\n".join(Path(file).read_text() for (file,) in FILES[name]))
+    before = spent()
+    both = sealed("both.jsonl").name
+    assert budgets()[both]["same_as"] == list(before)
+    assert spent()[both] > 1.5 * max(before.values())
+
+
+def test_the_owner_of_another_file_is_asked_once(finished):
+    line = refusal(write("new.csv", notes(range(40))), kind=OverlapError)
+    name = sealed("new.csv", *advised(line, "--privacy.apart_from")).name
+    assert sealed(write("new.csv", notes(range(50)))).name == name
+    assert spent()[name] == 0
+
+
+def test_one_stock_conversation_makes_nobody_inherit(finished):
+    claimed(finished)
+    stock = json.loads(Path(FILES[finished][0][0]).read_text().splitlines()[0])
+    turns = ([("user", each["question"]), ("assistant", each["answer"])] for each in notes(range(40)))
+    chats = [{"messages": [{"role": role, "content": text} for role, text in each]} for each in turns]
+    line = refusal(write("new.jsonl", [stock, *chats]), kind=OverlapError)
+    own = sealed("new.jsonl", *advised(line, "--privacy.apart_from"))
+    assert (len(own.sealed.units), spent()[own.name]) == (41, 0)
+
+
+@needs_world
+@pytest.mark.slow
+def test_a_run_whose_units_are_not_whole_records_is_refused_with_a_way_to_go_on_from_its_weights(name, monkeypatch):
+    monkeypatch.setattr("fedgpt2.training.privacy.hyperparameters.USUAL_STEPS", 8)
+    (file,), _ = FILES[name]
+    # Such a release has made one unit of two conversations with the same question, which is now neither's.
+    chats = [json.loads(line) for line in Path(file).read_text().splitlines()]
+    for chat in chats[:3]:
+        chat["messages"][1]["content"] += " Or not."
+    write(file, chats)
+    before = spent()
+
+    async def scene(world):
+        host = world.machine(name).train(FLAGS[name])
+        with pytest.raises(UsageError, match=r"--model\.init") as refused:
+            await host.wait(100)
+        return str(refused.value)
+
+    assert "\n" not in play(scene, ".", log=print)
+    assert spent() == before
+    assert fedgpt2.open_run(name).records()
+    fedgpt2.export(name, "merged", bases=[BASE])
+
+    async def again(world):
+        flags = FLAGS[name] | {"model.init": f"{name}/export", "data.sites": 1, "epochs": 1}
+        await world.machine("again").train(flags).wait()
+
+    play(again, ".", log=print)
+    assert fedgpt2.open_run("again").finished
+    assert max(spent().values()) == pytest.approx(EPSILON)
