@@ -24,6 +24,7 @@ WORDS = {  # the values that decide other settings
     "terms.code": ["1f0c-92ab-77d3-04e1"],
     "form": ["auto", "text"],
     "data.roles": ["support=assistant"],
+    "data.record": ["line"],
     "data.loss": ["assistant", "all"],
     "lora.embeddings": ["template", "missing"],
     "codec.profile": [*PROFILES],
@@ -109,6 +110,8 @@ def test_any_settings_give_the_same_run_by_every_way(defaults, tmp_path, data):
     deciding = [flag for flag in flags_of(defaults) if flag.key in WORDS]
     chosen = data.draw(st.lists(st.sampled_from(deciding) | st.sampled_from(flags_of(defaults)), max_size=8))
     values = {flag.key: data.draw(values_of(flag), label=flag.key) for flag in chosen}
+    if values.get("data.sites") == 0:  # which a dataclass cannot tell from the default, and a typed ε refuses
+        del values["data.sites"]
     if any(values.get(flag.key) == flag.default for flag in chosen):
         # a dataclass cannot tell that a default of the checks was typed, which asks for checks in every round
         if isinstance(defaults, TrainConfig):

@@ -2,11 +2,13 @@
 
 import pytest
 
+import fedgpt2
 from fedgpt2.api.settings import from_python
 from fedgpt2.cli.parsing import parse
 from fedgpt2.config import MinerConfig, Privacy, TrainConfig
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.errors import UsageError
+from tests.released.archives import unpack
 
 
 @pytest.fixture(autouse=True)
@@ -45,3 +47,23 @@ def test_a_typed_number_of_sites_stays_and_none_is_refused():
 
 def test_at_a_site_it_is_only_the_budget():
     assert parse(MinerConfig(), ["--privacy.epsilon", "3", "--data.own", "a.csv"], prog="").privacy.limit == 3
+
+
+def test_a_run_of_an_earlier_release_without_sites_stays_without_them(tmp_path):
+    unpack("alone", tmp_path)
+    config = parse(TrainConfig(), ["--run.dir", "alone"], prog="")
+    assert not from_python(TrainConfig(), config, {}).data.sites
+
+
+@pytest.mark.slow
+def test_a_run_without_sites_goes_on_without_them_and_takes_no_epsilon(words):
+    machine = {"device": "cpu", "observer": fedgpt2.Observer(), "run": {"dir": "run"}, "validator": {"port": 0}}
+    small = {"model": {"preset": "1x1x8x16x300"}, "data": {"source": words}, "optimizer": {"batch": 128}}
+    fedgpt2.train(tokens=256, **small, **machine)
+    run = fedgpt2.train(tokens=512, **machine)
+    records = list(run.records())
+    assert not any(record.sites for record in records)
+
+    with pytest.raises(UsageError):
+        fedgpt2.train(privacy={"epsilon": 3}, **machine)
+    assert list(fedgpt2.open_run("run").records()) == records

@@ -4,6 +4,7 @@
 """
 
 import os
+import sys
 
 from fedgpt2.cli import main as cli
 from fedgpt2.training.privacy import clock, hyperparameters
@@ -31,6 +32,7 @@ def main(argv):
         terminal = os.open(os.environ["TERMINAL"], os.O_RDWR | os.O_NOCTTY)
         if "DETACHED" not in os.environ:
             fcntl.ioctl(terminal, termios.TIOCSCTTY, 0)
-        os.dup2(terminal, 0)
-        os.dup2(terminal, 1)
+        sys.stdin.close()
+        sys.stdout.close()
+        sys.stdin, sys.stdout = os.fdopen(os.dup2(terminal, 0)), os.fdopen(os.dup2(terminal, 1), "w")
     return cli.main(argv)

@@ -142,7 +142,9 @@ def test_a_file_keeps_its_name_and_budget_through_any_edit():
 
 def test_other_files_with_one_name_have_budgets_of_their_own():
     Path("other").mkdir()
-    names = [spend(write(file, notes(range(first, first + 9))), 3) for file, first in (("a.csv", 0), ("other/a.csv", 9))]
+    names = [
+        spend(write(file, notes(range(first, first + 9))), 3) for file, first in (("a.csv", 0), ("other/a.csv", 9))
+    ]
     assert spent() == dict.fromkeys(names, pytest.approx(3, abs=0.01))
     assert len(set(names)) == 2
 

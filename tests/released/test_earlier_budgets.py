@@ -11,10 +11,9 @@ from fedgpt2.cli.main import main
 from fedgpt2.errors import UsageError
 from fedgpt2.miner.site.data_sets import OverlapError, account_file
 from tests.miner.test_data_sets import advised, notes, refusal, sealed, spent, write
-from tests.released import make_eleventh, make_tenth
 from tests.released.archives import unpack
-from tests.released.make_eleventh import HOSTS_ROWS, PERSON, VISITS
-from tests.released.make_tenth import BASE, EPSILON, SITE_FILES, STATE, environment
+from tests.released.make_eleventh import FLAGS, HOSTS_ROWS, PERSON, VISITS
+from tests.released.make_tenth import EPSILON, SITE_FILES, STATE, environment
 from tests.support.platforms import needs_world
 from tests.support.sites import budgets, snapshot
 from tests.world.machines import play
@@ -22,10 +21,6 @@ from tests.world.machines import play
 FILES = {
     "protected": [(file,) for file in SITE_FILES["protected"].values()],
     "persons": [(HOSTS_ROWS,), (VISITS, "--data.person", PERSON)],
-}
-FLAGS = {
-    "protected": make_tenth.FLAGS["protected"] | make_eleventh.PRIVACY | {"data.source": FILES["protected"][0][0]},
-    "persons": make_eleventh.FLAGS["persons"],
 }
 
 
@@ -100,14 +95,9 @@ def test_one_stock_conversation_makes_nobody_inherit(finished):
 
 @needs_world
 @pytest.mark.slow
+@pytest.mark.parametrize("name", ["persons"], indirect=True)  # two conversations of its host have one question
 def test_a_run_whose_units_are_not_whole_records_is_refused_with_a_way_to_go_on_from_its_weights(name, monkeypatch):
     monkeypatch.setattr("fedgpt2.training.privacy.hyperparameters.USUAL_STEPS", 8)
-    (file,), _ = FILES[name]
-    # Such a release has made one unit of two conversations with the same question, which is now neither's.
-    chats = [json.loads(line) for line in Path(file).read_text().splitlines()]
-    for chat in chats[:3]:
-        chat["messages"][1]["content"] += " Or not."
-    write(file, chats)
     before = spent()
 
     async def scene(world):
@@ -118,11 +108,11 @@ def test_a_run_whose_units_are_not_whole_records_is_refused_with_a_way_to_go_on_
 
     assert "\n" not in play(scene, ".", log=print)
     assert spent() == before
-    assert fedgpt2.open_run(name).records()
-    fedgpt2.export(name, "merged", bases=[BASE])
+    assert list(fedgpt2.open_run(name).records())
+    assert main(["export", "--run.dir", name, "--out", "weights"]) == 0
 
     async def again(world):
-        flags = FLAGS[name] | {"model.init": f"{name}/export", "data.sites": 1, "epochs": 1}
+        flags = FLAGS[name] | {"model.init": "weights", "data.sites": 1, "epochs": 1}
         await world.machine("again").train(flags).wait()
 
     play(again, ".", log=print)

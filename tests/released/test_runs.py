@@ -42,6 +42,7 @@ from tests.released.archives import (
     unpack,
     write_hotkey,
 )
+from tests.released.test_earlier_budgets import claimed
 from tests.support.platforms import needs_world
 from tests.support.sites import budgets
 from tests.support.waiting import TIMEOUT
@@ -57,6 +58,7 @@ ALL = [*RECORDED, *GEMMA_FLAGS, "wrapped", "host", "run", "project/whole", "proj
 BY_TRAIN = {"trained", "llama", "direct", "lora", "chats", "joined", "invited", "complete", "overfitted", "interrupted"}
 ON_SAMPLE = {"default", "wan", "third", "planned", "leader", "follower"}
 GONE_KEYS = {"tau", "power", "clean_rounds"}  # of the ranking's settings before 0.8; the entries keep them
+SHARED_QUESTION = bytes.fromhex("540ca2418bfa2a62e37f69a341efaa0e")  # two conversations of the host of `persons`
 
 pytestmark = pytest.mark.usefixtures("examined_here")
 
@@ -389,6 +391,8 @@ def test_a_protected_run_of_0_9_ends_and_each_site_pays_exactly_its_epsilon(fede
     then, done = read("persons.resumed.jsonl"), ELEVENTH_ROUNDS[as_made]
     answered = stored_in_account("SELECT run, step, digest FROM steps")
     assert max(step for _, step, _ in answered) == done + 1  # the sites must repeat this answer, at no cost
+    with closing(sqlite3.connect(account_file())) as account, account:  # with it, the run would be refused
+        assert account.execute("DELETE FROM members WHERE unit = ?", (SHARED_QUESTION,)).rowcount == 1
     play(make_eleventh.finish_persons, ".", log=print)
 
     rows = federation.rows(as_made)
@@ -423,6 +427,7 @@ def test_a_run_whose_miners_began_before_their_orders_keeps_their_times_and_its_
 @runs(["protected"])
 def test_a_new_run_finds_the_budgets_that_the_same_rows_have_spent_under_0_8(as_made):
     shutil.copy("protected.finished.sqlite", account_file())
+    claimed(as_made)
     privacy = {"privacy.epsilon": make_tenth.EPSILON}
     hosts_file, sites_file = make_tenth.SITE_FILES[as_made].values()
 

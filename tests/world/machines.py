@@ -28,7 +28,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.config import MinerConfig, TrainConfig, ValidatorConfig, Wallet, conditions
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import JoinConfig
-from fedgpt2.event_loop import Stop, Threads
+from fedgpt2.event_loop import Stop, Stopped, Threads, until_stopped
 from fedgpt2.miner import program as miner_program
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
@@ -367,7 +367,11 @@ class Machine(Observer):
             self.hotkey = _write_hotkey(self.folder / "keys" / "default", name, f"{self.name}-{Path(own).stem}")
 
         async def joined(stop):
-            given = self._own() | {"validator": await asyncio.shield(host.link), "name": self.name}
+            try:
+                link = await until_stopped(stop, asyncio.shield(host.link))
+            except Stopped:  # or the error of a host that has printed no link would show as a deadlock
+                return
+            given = self._own() | {"validator": link, "name": self.name}
             given |= ({"terms.code": host.code} if own else {}) | (flags or {})
             config = from_python(JoinConfig(), None, _nested(given | {"keep": str(self.folder / "models")}))
             await run_miner(part_of(config, MinerConfig), stop, self.notice)

@@ -274,8 +274,10 @@ def test_each_site_compares_its_rows_with_the_terms_at_home(run, library, tmp_pa
     answers.write_text("\ufeffyes\r\n\r\nno\r\n", encoding="utf-8")
 
     def write(file, spelling, system):
+        owner = Path(file).parent.name
+
         def chat(number, answer):
-            turns = [("system", system), ("user", f"Is {number} odd, {spelling}?"), ("assistant", answer)]
+            turns = [("system", system), ("user", f"Is {number} odd, {owner}?"), ("assistant", answer)]
             return json.dumps({"messages": [{"role": role, "content": text} for role, text in turns if text]}) + "\n"
 
         with open(file, "w") as rows:

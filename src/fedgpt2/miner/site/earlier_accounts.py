@@ -119,12 +119,16 @@ def set_of(account: Database, run: str) -> str:
 
 def has_same_split(account: Database, run_id: str, sealed: SealedSet) -> bool:
     """Whether a site of such a release has trained only on rows that `sealed` has, and does not hold out."""
+    is_person = sealed.noun == PERSON  # whose id could have been given to somebody else
+
+    def hashes(unit: Unit) -> list[bytes]:
+        return [_unit_digest(unit)] if is_person else [key for record in unit.records for key in _keys(record)]
+
     training, held_out = (
-        {key for unit in sealed.side(held_out=side) for record in unit.records for key in (unit.key, *_keys(record))}
-        for side in (False, True)
+        {key for unit in sealed.side(held_out=side) for key in hashes(unit)} for side in (False, True)
     )
     runs = _rows(account, "runs", "SELECT run FROM runs WHERE substr(run, 1, 9) = ?", f"{run_id[:8]}-")
-    begun = ({key for key, *_ in _members(account, run)} for (run,) in runs)
+    begun = ({digest if is_person else key for key, digest, _ in _members(account, run)} for (run,) in runs)
     return any(keys and keys <= training - held_out for keys in begun)
 
 

@@ -187,8 +187,8 @@ class Sealing:
         if not sealed and place.name == self._run and not self.is_complete():
             raise UsageError(
                 f"an earlier release began this run with other units than the {records.noun}s that {self._own.source} "
-                "has now, so it cannot go on; to go on from its weights, the host repeats its command with another "
-                "--run.dir, and with this run's folder export as --model.init; "
+                "has now, so it cannot go on; to go on from its weights, the host writes them with `fedgpt2 export`, "
+                "and repeats its command with that folder as --model.init, and with another --run.dir; "
                 + statement(account, name, self._privacy)
             )
 
