@@ -19,7 +19,7 @@ def main(argv):
 
     def late(deadline, check):
         if seconds := next(pauses, 0.0):
-            print(PAUSING, flush=True)
+            print(PAUSING, flush=True)  # noqa: T201
         wait(deadline + seconds, check)
 
     clock.wait = late

@@ -190,10 +190,9 @@ def test_a_silent_site_is_not_lost_and_ends_on_ctrl_c(owners, promised):
     site.wait_for(PAUSING)
     before = len(host.out)
     site.wait_for(PAUSING, times=2)
-    assert not re.search("lost|left|silent|failed|is back", host.out[before:])
+    assert not re.search("lost|has left|silent|failed|is back|unreachable|the run waits", host.out[before:])
     rows = wait_until(lambda: owners.programs.rows()[3:] and owners.programs.rows(), "the rounds", [host])
     sent = [max(miner["bytes_down"] for miner in row["miners"]) for row in rows]
-    print(sent, host.out)
     assert sent[2] < 1.5 * sent[3]
 
     site.interrupt(promised(5))

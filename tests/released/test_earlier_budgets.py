@@ -42,6 +42,11 @@ def finished(name):
     return name
 
 
+def chats(count):
+    turns = ([("user", each["question"]), ("assistant", each["answer"])] for each in notes(range(count)))
+    return [{"messages": [{"role": role, "content": text} for role, text in each]} for each in turns]
+
+
 def claimed(name):
     """Return the sets of both sites' files. Under 0.8, a set cannot be ruled out before a file has matched it."""
     first, second = FILES[name]
@@ -86,9 +91,7 @@ def test_the_owner_of_another_file_is_asked_once(finished):
 def test_one_stock_conversation_makes_nobody_inherit(finished):
     claimed(finished)
     stock = json.loads(Path(FILES[finished][0][0]).read_text().splitlines()[0])
-    turns = ([("user", each["question"]), ("assistant", each["answer"])] for each in notes(range(40)))
-    chats = [{"messages": [{"role": role, "content": text} for role, text in each]} for each in turns]
-    line = refusal(write("new.jsonl", [stock, *chats]), kind=OverlapError)
+    line = refusal(write("new.jsonl", [stock, *chats(40)]), kind=OverlapError)
     own = sealed("new.jsonl", *advised(line, "--privacy.apart_from"))
     assert (len(own.sealed.units), spent()[own.name]) == (41, 0)
 
@@ -110,6 +113,9 @@ def test_a_run_whose_units_are_not_whole_records_is_refused_with_a_way_to_go_on_
     assert spent() == before
     assert list(fedgpt2.open_run(name).records())
     assert main(["export", "--run.dir", name, "--out", "weights"]) == 0
+
+    with Path(HOSTS_ROWS).open("a") as file:  # since what is left of the budget is too little for so few
+        file.writelines(f"\n{json.dumps(chat)}" for chat in chats(60))
 
     async def again(world):
         flags = FLAGS[name] | {"model.init": "weights", "data.sites": 1, "epochs": 1}

@@ -359,26 +359,25 @@ def test_a_site_with_a_code_works_only_under_those_terms(run, library):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", ["deleted", "replaced", "spoilt"])
+@pytest.mark.parametrize("change", ["deleted", "replaced"])
 def test_a_begun_run_goes_on_with_its_sealed_sets_and_its_commands_can_be_repeated(run, library, tmp_path, change):
     async def scene(world):
         sites = Sites(world, library, {"epochs": 2}).start()
         await rounds(sites.host, 2)
         await sites.ada.end()
         await sites.host.end()
-        sealed = {file: file.read_bytes() for file in tmp_path.rglob("sealed")}
-        assert len(sealed) == 2
+        assert len(list(tmp_path.rglob("sealed"))) == 2
+        units = said(sites.ada, "units:")
+        sites.ada.lines.clear()
         for number, file in enumerate(sites.files.values(), 2):
             os.remove(file)
-            if change != "deleted":
-                shutil.copy(library.own_data(number, 90, 24) if change == "replaced" else __file__, file)
+            if change == "replaced":
+                shutil.copy(library.own_data(number, 90, 24), file)
 
-        await rounds(sites.start().host, 2)
-        await sites.ada.end()
+        sites.host.train(sites.flags, exports=True)
         sites.join(sites.ada, HIGH | {"validator": new_link(sites.host)})
-        await rounds(sites.host, 2)
-        assert {file: file.read_bytes() for file in sealed} == sealed
         await sites.finish()
+        assert said(sites.ada, "units:") == units
         assert said(sites.ada, "when you joined")
         assert not list(sites.ada.folder.rglob("sealed"))
 

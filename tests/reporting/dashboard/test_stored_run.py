@@ -278,7 +278,8 @@ async def test_a_start_that_waits_shows_its_earlier_rounds_and_its_new_settings(
 
 
 @pytest.mark.parametrize(
-    ("persons", "units"), [((False, False), "rows"), ((True, True), "persons"), ((False, True), "persons or rows")]
+    ("persons", "units"),
+    [((False, False), "records"), ((True, True), "persons"), ((False, True), "persons or records")],
 )
 def test_a_protected_run_says_what_its_sites_count(run, ledger, persons, units):
     size = Size(fingerprint="0" * 64, sequences=9, targets=9, answers=9, held_out=0, conversations=True)

@@ -56,7 +56,7 @@ def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, rel
         invitations.private_text = is_private_text(data) and not data.sites
         invitations.has_sites = bool(data.sites)
         invitations.text_flags = [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
-        if not invitations.links:
+        if not invitations.links and data.sites != 1:  # a run with one site has no seat, and opens no port
             invitations.add(data.max_slots)
     return invitations
 

@@ -57,7 +57,9 @@ async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirec
     setting = checked_relay(config.validator.relay, "--validator.relay")
     relay = await relay_for(setting, before, observer.announce, new_link)
     invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey, relay)
-    lines = [dead_links_line(before, invitations, invite), invitation_line(invitations, invite)]
+    lines = [dead_links_line(before, invitations, invite)]
+    if config.data.sites != 1:
+        lines.append(invitation_line(invitations, invite))
     if invitations.usable() and directory.base and not (directory.base.repository or config.base.share):
         lines.append(_LOCAL_BASE)
     own = None if config.validator.address else parse(invitations.place)
