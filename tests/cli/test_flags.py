@@ -291,6 +291,7 @@ def test_a_miner_has_no_settings_of_a_validator() -> None:
         "cache_gb",
         "kept_rows",
         "person",
+        "record",
         "own",
     )
     assert {key for key in keys if key.startswith("data.")} == {f"data.{name}" for name in reading}

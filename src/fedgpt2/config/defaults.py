@@ -216,6 +216,7 @@ TABLE: Sequence[Default] = (
     Default({"axons.wait_seconds": 24 * 3600.0}, ONLY_INVITED, "invited people need time to install the program"),
     Default({"axons.wait_seconds": 60.0}, ALWAYS, "listed miners usually start together with the run"),
     # the text
+    Default({"privacy.epsilon": "8"}, ALWAYS, "the usual budget; only a typed one asks for a protected run"),
     Default({"data.loss": "assistant"}, ALWAYS, "a model should learn to answer, not to ask"),
     Default({"data.windows": 0, "data.max_pages": 0}, ALWAYS, "0 lets each miner's batch size follow its speed"),
     Default(
