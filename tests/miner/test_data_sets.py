@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from fedgpt2.cli.main import main
-from fedgpt2.errors import CorpusError, RunDirectoryError, UsageError
+from fedgpt2.errors import CorpusError, Refused, RunDirectoryError, UsageError
 from fedgpt2.miner.site.data_sets import OverlapError, account_file
 from fedgpt2.miner.site.sealing import discard_answers
 from tests.support.documents import ROOT
@@ -181,6 +181,12 @@ OVERLAPS = {
     "other columns": (notes(range(40)), "b.csv", notes(range(40)), ("--data.column", "answer", *RECORDS)),
     "one record": (notes(range(40)), "b.csv", notes(range(39, 80)), ()),
     "other answers": (notes(range(40)), "b.csv", [each | {"answer": "?"} for each in notes(range(40))], ()),
+    "other words": (
+        notes(range(40)),
+        "b.csv",
+        [each | {"ward": 1} for each in notes(range(40))],
+        ("--data.question", "Diagnose: {question}", "--data.answer", "{answer}", *RECORDS),
+    ),
     "a passage": (with_passage(1), "b.jsonl", with_passage(2), ()),
 }
 
@@ -218,6 +224,41 @@ def test_the_owner_is_asked_again_when_an_overlap_has_grown():
     sealed(write("b.csv", notes(range(39, 80))), "--privacy.apart_from", name)
     sealed(write("b.csv", notes(range(39, 90))))
     refusal(write("b.csv", notes(range(38, 90))), kind=OverlapError)
+    line = refusal("b.csv", "--privacy.apart_from", name, kind=OverlapError)  # as in a script
+    assert spent()[sealed("b.csv", *advised(line, "--privacy.apart_from")).name] == 0
+
+
+def test_another_column_of_persons_is_another_unit():
+    rows = [row | {"visit": place} for place, row in enumerate(visits(range(40)))]
+    name = spend(write("a.csv", rows), 3, *PERSONS)
+    line = refusal(shutil.copy("a.csv", "copy.csv"), "--data.person", "visit", "--privacy.same_as", name)
+    assert advised(line, "--data.person") == list(PERSONS)
+
+
+@pytest.mark.parametrize("second", ["a.csv", "copy.csv"])
+def test_a_site_that_waits_pays_nothing_once_its_data_has_got_another_unit(second):
+    shutil.copy(write("a.csv", visits(range(40))), "copy.csv")
+    with started("a.csv", SITE, *RECORDS) as waiting:
+        spend(second, 3, *PERSONS, "--privacy.same_as", "a.csv")
+        with pytest.raises(Refused, match="another unit"):
+            begin(waiting, RUN)
+    assert spent()["a.csv"] == pytest.approx(3, abs=0.01)
+
+
+def test_lines_overlap_their_paragraphs():
+    for name in ("a.txt", "b.txt"):
+        Path(name).write_text("\n\n".join(f"{words(number)}\n{words(-number)}" for number in range(1, 9)))
+    spend("a.txt", 3, "--data.record", "line")
+    refusal("b.txt", "--data.record", "paragraph", kind=OverlapError)
+
+
+def test_a_conversation_in_two_files_is_one_unit_or_refused():
+    Path("logs").mkdir()
+    for month in ("may", "june"):
+        turns = [{"role": role, "content": f"{role} in {month}"} for role in ("user", "assistant")]
+        write(f"logs/{month}.csv", [{"conversation_id": 7} | turn for turn in turns])
+    assert "--data.person" in refusal("logs", kind=CorpusError)
+    assert len(sealed("logs", "--data.person", "conversation_id").sealed.units) == 1
 
 
 def test_made_up_rows_with_the_ids_and_labels_of_real_ones_share_nothing():

@@ -2,6 +2,8 @@
 
 import json
 import shutil
+import sqlite3
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -15,7 +17,7 @@ from tests.released.archives import unpack
 from tests.released.make_eleventh import FLAGS, HOSTS_ROWS, PERSON, VISITS
 from tests.released.make_tenth import EPSILON, SITE_FILES, STATE, environment
 from tests.support.platforms import needs_world
-from tests.support.sites import budgets, snapshot
+from tests.support.sites import budgets, snapshot, started
 from tests.world.machines import play
 
 FILES = {
@@ -48,10 +50,8 @@ def chats(count):
 
 
 def claimed(name):
-    """Return the sets of both sites' files. Under 0.8, a set cannot be ruled out before a file has matched it."""
-    first, second = FILES[name]
-    flags = advised(refusal(*first, kind=OverlapError), "--privacy.apart_from") if name == "protected" else []
-    return [sealed(*first, *flags).name, sealed(*second).name]
+    """Return the sets of both sites' files."""
+    return [sealed(*flags).name for flags in FILES[name]]
 
 
 def test_each_site_of_an_unfinished_run_is_a_set_with_a_part_of_the_cost_and_reading_writes_nothing(name):
@@ -61,7 +61,6 @@ def test_each_site_of_an_unfinished_run_is_a_set_with_a_part_of_the_cost_and_rea
     if name == "persons":  # as that release has said
         assert list(spent().values()) == pytest.approx([302.4] * 2, abs=0.05)
     file, *flags = FILES[name][1]
-    flags += ["--privacy.same_as", *budgets()] if name == "protected" else []
     assert main(["data", "verify", "--data.sites", "2", "--model.preset", "tiny", "--data.source", file, *flags]) == 0
     assert snapshot(Path(STATE)) == before
 
@@ -86,6 +85,34 @@ def test_the_owner_of_another_file_is_asked_once(finished):
     name = sealed("new.csv", *advised(line, "--privacy.apart_from")).name
     assert sealed(write("new.csv", notes(range(50)))).name == name
     assert spent()[name] == 0
+
+
+def test_a_file_that_was_kept_apart_is_asked_about_again_once_it_has_their_rows(finished):
+    write("new.jsonl", chats(40))
+    sealed("new.jsonl", *advised(refusal("new.jsonl", kind=OverlapError), "--privacy.apart_from"))
+    with Path("new.jsonl").open("a") as file:
+        file.write(Path(FILES[finished][0][0]).read_text())
+    refusal("new.jsonl", kind=OverlapError)
+
+
+def test_an_earlier_release_can_pay_nothing_once_this_one_has_written_to_the_account(finished):
+    claimed(finished)
+    with closing(sqlite3.connect(account_file())) as db, pytest.raises(sqlite3.Error, match="upgrade"):
+        db.execute("INSERT INTO spent VALUES (x'00', 1) ON CONFLICT DO UPDATE SET cost = cost + excluded.cost")
+
+
+@pytest.mark.parametrize("name", ["protected"], indirect=True)
+@pytest.mark.parametrize("is_even", [True, False])
+def test_an_unfinished_run_goes_on_only_if_no_row_would_decide_the_weight_of_all(name, is_even):
+    place = next(Path(name).glob("miners/*/answers/*-*"))
+    with closing(sqlite3.connect(account_file())) as db, db:
+        one = "SELECT min(row) FROM weights WHERE run = ?1"
+        db.execute(f"UPDATE weights SET weight = 0.95 WHERE run = ?1 AND (?2 OR row = ({one}))", (place.name, is_even))  # noqa: S608
+    with (
+        nullcontext() if is_even else pytest.raises(UsageError, match="earlier release"),
+        started(FILES[name][0][0], place.parents[1], run_id=place.name) as sealing,
+    ):
+        assert len(budgets()[sealing.present.name]["same_as"]) == 1  # so its payments meet all that the file has spent
 
 
 def test_one_stock_conversation_makes_nobody_inherit(finished):

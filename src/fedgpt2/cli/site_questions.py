@@ -44,12 +44,13 @@ def answered(config: C, try_sealing: Callable[[C], object]) -> C:
             config = replace(config, data=replace(config.data, person=_answer(question, error)))
         except OverlapError as error:
             privacy: Privacy = config.privacy
-            for name, finding in error.findings.items():
-                print(escaped(f"{finding}."))
+            for name, finding, verdict in error.overlaps:
+                print(escaped(f"{error.source} {finding}."))
+                apart = [each for each in privacy.apart_from if name not in (each, each.rpartition(":")[0])]
                 if _answer("Is it the same data, which inherits what is spent? [y/n] ", error, "y yes n no")[0] == "y":
-                    privacy = replace(privacy, same_as=(*privacy.same_as, name))
+                    privacy = replace(privacy, same_as=(*privacy.same_as, name), apart_from=tuple(apart))
                 else:
-                    privacy = replace(privacy, apart_from=(*privacy.apart_from, name))
+                    privacy = replace(privacy, apart_from=(*apart, verdict))
             config = replace(config, privacy=privacy)
         else:
             return config

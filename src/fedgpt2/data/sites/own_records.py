@@ -83,6 +83,7 @@ def read_records(config: DataSource) -> OwnRecords:
     unread: Counter[str] = Counter()
     changes: Counter[str] = Counter()
     has_text_file = False
+    conversations: dict[str, str] = {}  # the file of each id
     for listed, split in zip(listing.files, separate_splits(listing, files.config), strict=True):
         with opened_file(listing, listed, files.config, rules, lambda _size: None) as file:
             kind = format_of(file)
@@ -94,6 +95,7 @@ def read_records(config: DataSource) -> OwnRecords:
             has_text_file |= is_text
             suffix = f" of {file.name}" if len(listing.files) > 1 else ""
             for entry in _of_text(file, suffix) if is_text else _of_table(file, kind, suffix, unread):
+                _check_in_one_file(entry, file, conversations)
                 entries.append(entry if split is Split.TRAIN else entry._replace(is_held_out=True))
             readings[how_read(file, kind)] += 1
             unread += file.outside
@@ -107,6 +109,16 @@ def read_records(config: DataSource) -> OwnRecords:
     account = Account(readings=readings, unread=further, changes=changes)
     # Only a flag ends the draws. If the files could, one record would decide the side of all others.
     return OwnRecords(entries, _noun(config, entries), config.held_out in ("", NO_FILES), account)
+
+
+def _check_in_one_file(entry: Entry, file: OpenFile, conversations: dict[str, str]) -> None:
+    """Note the id of a conversation of messages. Raises CorpusError if another file has it too."""
+    ids = message_ids(entry.rows[0], file.config) if entry.rows and not entry.person else None
+    if ids and ids.conversation and (first := conversations.setdefault(ids.conversation, file.name)) != file.name:
+        raise CorpusError(
+            f"{first} and {file.name} both have the conversation {escaped(ids.conversation[:40])}, whose parts would "
+            "be protected apart; name the column of these ids, or that of their persons, with --data.person"
+        )
 
 
 def _noun(config: DataSource, entries: Sequence[Entry]) -> str:

@@ -9,6 +9,7 @@ import math
 import os
 import sqlite3
 import tempfile
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from itertools import count
@@ -27,7 +28,7 @@ from fedgpt2.miner.site.marks import marks_of
 from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.system.storage.database import Database, copy_untouched
 from fedgpt2.system.storage.files import disk_errors, make_private, state_folder
-from fedgpt2.terminal import shell_command, shell_flags, shell_word
+from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.training.privacy.account import TABLES, spent_by
 from fedgpt2.training.privacy.accounting import cost_of, epsilon_of
 
@@ -41,16 +42,25 @@ _TABLES = (
 )
 
 
-class OverlapError(UsageError):
-    """A site's files may hold the data of other sets, and their owner has not said whether they do."""
+class Overlap(NamedTuple):
+    """Another set, whose data a site's files may hold."""
 
-    def __init__(self, source: str, findings: dict[str, str]) -> None:
-        """`findings`: what is known of each of these sets, by its name."""
-        self.findings = {name: f"{source} {finding}" for name, finding in findings.items()}
-        names = " ".join(map(shell_word, findings))
+    name: str
+    finding: str  # as the words after the name of the files
+    verdict: str  # the value of `--privacy.apart_from`; it has the size of an overlap that has grown
+
+
+class OverlapError(UsageError):
+    """A site's owner has not said whether their files hold the data of other sets."""
+
+    def __init__(self, source: str, overlaps: Sequence[Overlap]) -> None:
+        self.source = source
+        self.overlaps = overlaps
+        names, findings, verdicts = zip(*overlaps, strict=True)
+        same, apart = shell_flags({"--privacy.same_as": names}), shell_flags({"--privacy.apart_from": verdicts})
         super().__init__(
-            f"{source} {', and '.join(findings.values())}; if it is the same data, add --privacy.same_as {names}, so "
-            f"that it inherits what is spent, and otherwise add --privacy.apart_from {names}"
+            f"{source} {', and '.join(findings)}; if it is the same data, add {same}, so that it inherits what is "
+            f"spent, and otherwise add {apart}"
         )
 
 
@@ -113,8 +123,8 @@ def known_person(account: Database, own: DataSource, privacy: Privacy) -> str:
     return "".join(unit.partition(_BY)[2] or NO_PERSON for (unit,) in units)
 
 
-def settle(account: Database, own: DataSource, privacy: Privacy, records: OwnRecords) -> str:
-    """Enter the `records` of the files `own` into the account, and return the name of their set.
+def settle(account: Database, own: DataSource, privacy: Privacy, records: OwnRecords) -> tuple[str, str]:
+    """Enter the `records` of the files `own` into the account; return the name of their set, and its unit.
 
     Also raises OverlapError, and UsageError for an unknown set, or one that has spent its budget by another unit.
     """
@@ -122,19 +132,19 @@ def settle(account: Database, own: DataSource, privacy: Privacy, records: OwnRec
     marks = marks_of(records.entries)
     with account.transaction() as db:
         name = privacy.name or _name_at(account, own) or _new_name(db, own)
-        _check_known(db, privacy)
+        said = _verdicts(db, privacy)
         db.execute("INSERT OR IGNORE INTO data_sets (name, unit, budget) VALUES (?, ?, ?)", (name, unit, name))
         earlier = earlier_accounts.compare(account, records)
-        for other in {*privacy.same_as, *(earlier.same - {*privacy.apart_from, *_apart(db, name)})}:
+        for other in {*privacy.same_as, *(earlier.same - {*said, *_apart(db, name)})}:
             budget = "SELECT budget FROM data_sets WHERE name = ?"
             db.execute(f"UPDATE data_sets SET budget = ({budget}) WHERE budget = ({budget})", (name, other))  # noqa: S608
         _check_unit(db, own, name, unit)
 
         db.executemany("INSERT OR IGNORE INTO marks VALUES (?, ?)", ((mark, name) for mark in sorted(marks)))
-        _check_overlaps(account, own, name, privacy.apart_from, earlier.doubtful)
-        db.execute("UPDATE data_sets SET unit = ?, units = ? WHERE name = ?", (unit, len(records.sealed().units), name))
+        _check_overlaps(account, own, name, said, earlier.possible)
+        db.execute("UPDATE data_sets SET units = ? WHERE name = ?", (len(records.sealed().units), name))
         db.execute("INSERT OR REPLACE INTO files VALUES (?, ?)", (_place(own), name))
-    return name
+    return name, unit
 
 
 def statement(account: Database, name: str, privacy: Privacy, *, in_run: bool = False) -> str:
@@ -174,36 +184,41 @@ def _new_name(db: sqlite3.Connection, own: DataSource) -> str:
     return next(name for number in count(1) if (name := f"{first}-{number}" if number > 1 else first) not in taken)
 
 
-def _check_known(db: sqlite3.Connection, privacy: Privacy) -> None:
+def _verdicts(db: sqlite3.Connection, privacy: Privacy) -> dict[str, int]:
+    """Return the sets of `apart_from`, each with the overlap that it names, or 0. Raises UsageError."""
     known = {name for (name,) in db.execute("SELECT name FROM data_sets")}
-    for flag, names in (("--privacy.same_as", privacy.same_as), ("--privacy.apart_from", privacy.apart_from)):
+    apart = {}
+    for value in privacy.apart_from:
+        name, _, size = value.rpartition(":")
+        apart |= {name: int(size)} if value not in known and size.isdecimal() else {value: 0}
+    for flag, names in (("--privacy.same_as", privacy.same_as), ("--privacy.apart_from", apart)):
         if unknown := [name for name in names if name not in known]:
             listing = shell_command("fedgpt2 data budgets")
             raise UsageError(f"{flag} {unknown[0]}: there is no such data set; to list them, enter: {listing}")
-    if both := sorted({*privacy.same_as} & {*privacy.apart_from}):
+    if both := sorted(apart.keys() & privacy.same_as):
         raise UsageError(f"--privacy.same_as and --privacy.apart_from both name {both[0]}; leave one out")
+    return apart
 
 
 def _check_unit(db: sqlite3.Connection, own: DataSource, name: str, unit: str) -> None:
-    """Raise UsageError if the same data has had another unit, whose spending says nothing of this one."""
-    query = "SELECT b.name, b.unit, b.cost FROM data_sets AS a JOIN data_sets AS b USING (budget) WHERE a.name = ?"
-    noun = unit.partition(_BY)[0]
+    """Give all sets with the same data this unit. Raises UsageError if one has spent by another, which says nothing."""
+    query = (
+        "SELECT b.name, b.unit, b.cost + b.earlier_cost FROM data_sets a JOIN data_sets b USING (budget) "
+        "WHERE a.name = ?"
+    )
+    as_earlier = PERSON if unit.startswith(PERSON) else ROW  # earlier releases had only these two
     for other, had, cost in db.execute(query, (name,)).fetchall():
-        had_noun, _, column = had.partition(_BY)
-        # Another file may call the column of its persons otherwise, and earlier releases had only rows and persons.
-        is_alike = (
-            had == unit or (had_noun == noun and not (other == name and column)) or (had == ROW and noun != PERSON)
-        )
-        if is_alike or (other == name and not cost and had not in (ROW, PERSON)):
-            continue
-        flag = {"--data.person": column or "COLUMN"} if had_noun == PERSON else {"--data.record": had_noun}
-        is_flag = had_noun in (PERSON, "line", "paragraph")
-        anew = shell_flags({"--privacy.name": _new_name(db, own), "--privacy.apart_from": other})
-        raise UsageError(
-            f"{own.source}: the data set {other} has spent for each {had}, which gives no ε for each {unit}; "
-            f"read it as before{f', with {shell_flags(flag)}' * is_flag}, or begin a budget that ignores those runs "
-            f"with {anew}"
-        )
+        if not cost:  # a site that has sealed it by its former unit can then pay nothing
+            db.execute("UPDATE data_sets SET unit = ? WHERE name = ?", (unit, other))
+        elif had not in (unit, as_earlier):
+            noun, _, column = had.partition(_BY)
+            flag = {"--data.person": column or "COLUMN"} if noun == PERSON else {"--data.record": noun}
+            before = f", with {shell_flags(flag)}" if noun in (PERSON, "line", "paragraph") else ""
+            anew = shell_flags({"--privacy.name": _new_name(db, own), "--privacy.apart_from": other})
+            raise UsageError(
+                f"{own.source}: the data set {other} has spent for each {had}, which gives no ε for each {unit}; "
+                f"read it as before{before}, or begin a budget that ignores those runs with {anew}"
+            )
 
 
 def _apart(db: sqlite3.Connection, name: str) -> dict[str, int]:
@@ -211,23 +226,30 @@ def _apart(db: sqlite3.Connection, name: str) -> dict[str, int]:
     return dict(db.execute("SELECT other, shared FROM apart WHERE data_set = ?", (name,)))
 
 
-def _check_overlaps(account: Database, own: DataSource, name: str, said: Sequence[str], doubtful: set[str]) -> None:
-    """Raise OverlapError unless the owner has `said` of each overlap that it is none, now or when it was as large."""
+def _check_overlaps(
+    account: Database, own: DataSource, name: str, said: dict[str, int], earlier: dict[str, int]
+) -> None:
+    """Raise OverlapError unless the owner has kept each overlapping set apart, when the overlap was no smaller.
+
+    `said`: see `_verdicts`. `earlier`: see `Comparison.possible`.
+    """
     db = account.connection
     query = "SELECT other.data_set, count(*) FROM marks AS own JOIN marks AS other USING (mark) WHERE own.data_set = ?"
-    shared = dict.fromkeys([*doubtful, *said], 0) | dict(db.execute(f"{query} GROUP BY 1", (name,)))
-    pairs = [(*pair, shared[other]) for other in said for pair in ((name, other), (other, name))]
-    db.executemany("INSERT OR REPLACE INTO apart VALUES (?, ?, ?)", pairs)
+    shared = Counter(earlier)
+    shared.update(dict(db.execute(f"{query} GROUP BY 1", (name,))))
     apart = _apart(db, name)
-    findings = {}
+    for other, size in said.items():  # a flag that stays in a script must not accept whatever comes later
+        apart[other] = max(size, apart.get(other, shared[other]))
+        db.executemany(
+            "REPLACE INTO apart VALUES (?, ?, ?)", [(name, other, apart[other]), (other, name, apart[other])]
+        )
+    overlaps = []
     for other in data_sets(account):
-        if name not in (other.name, *other.same_as) and shared.get(other.name, -1) > apart.get(other.name, -1):
+        size = shared.get(other.name, -1)
+        if name not in (other.name, *other.same_as) and size > apart.get(other.name, -1):
             units = many(other.units, other.unit.partition(_BY)[0])
-            about = f"{other.name} ({units}; it has spent ε = {other.epsilon:.1f})"
-            findings[other.name] = (
-                f"overlaps the earlier data set {about}"
-                if shared[other.name]
-                else f"may be the data set {about} of an earlier release"
-            )
-    if findings:
-        raise OverlapError(own.source, findings)
+            about = f"data set {other.name} ({units}; it has spent ε = {other.epsilon:.1f})"
+            finding = f"overlaps the earlier {about}" if size else f"may be the {about} of an earlier release"
+            overlaps.append(Overlap(other.name, finding, f"{other.name}:{size}" if other.name in apart else other.name))
+    if overlaps:
+        raise OverlapError(own.source, overlaps)

@@ -1,8 +1,9 @@
 """Carry over what releases 0.8 and 0.9 have written to the account (formats 1 and 2). Blocking.
 
 They kept a budget for each *row*: a conversation with all others of its question, or a piece of a text. Each of their
-runs becomes a data set, which has spent as much as its dearest record. Their tables are only read, so such a release
-can still go on with its runs. They have only hashes, and a row that is now read otherwise has other ones.
+runs becomes a data set, which has spent as much as its dearest record. Their tables stay, but take no further
+payment, since such a release cannot see what this one spends. They have only hashes, and a row that is now
+read otherwise has other ones.
 """
 
 import json
@@ -31,7 +32,11 @@ from fedgpt2.training.privacy.sizes import Sizes, cells_of
 ROW = "row"  # the unit of such a set, unless it had persons
 STEP_SHARE = 0.99  # of the cost of such a run
 _FIRST = "0.8.0"  # in format 2, the run of the entries of format 1
-_EVEN = 0.9  # times the largest weight of a run's rows, down to which they count as equal
+_CLOSING = (
+    "CREATE TABLE IF NOT EXISTS spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID",
+    "CREATE TRIGGER closed BEFORE INSERT ON spent "
+    "BEGIN SELECT RAISE(ABORT, 'a later release keeps this account; upgrade fedgpt2'); END",
+)
 _USUAL_ROW = Example(np.zeros(33, np.uint32), np.arange(33) > 24)  # from which its deadlines begin
 
 
@@ -39,25 +44,27 @@ class Comparison(NamedTuple):
     """The names of the sets of earlier releases, by what a file has to do with them."""
 
     same: set[str]  # it has most of their rows, or they have most of its units
-    doubtful: set[str]  # only its owner can tell
+    possible: dict[str, int]  # all that cannot be ruled out, each with the number of shared rows
 
 
 def carry_over(account: Database) -> None:
-    """Enter their runs and data sets, within a transaction. What they have spent since the last call is added."""
-    if not account.has_table("runs"):
+    """Enter their runs and data sets, and close their tables; once, and within a transaction."""
+    if account.has_table("closed"):
         return
     db = account.connection
+    for statement in _CLOSING:
+        db.execute(statement)
+    if not account.has_table("runs"):
+        return
     counts = {_name(run): count for run, count in account.rows("SELECT run, count FROM runs WHERE count IS NOT NULL")}
     costs, units = _costs(account), Counter(name for name, _ in _entries(account))
     for name, cost in costs.items():
         unit = PERSON if name in counts and json.loads(counts[name]).get("persons") else ROW
-        db.execute("INSERT OR IGNORE INTO data_sets (name, unit, budget) VALUES (?, ?, ?)", (name, unit, name))
-        db.execute("UPDATE data_sets SET earlier_cost = ? WHERE name = ?", (cost, name))
-        db.execute("UPDATE data_sets SET units = ? WHERE name = ? AND units IS NULL", (units[name], name))
+        entry = name, unit, name, units[name], cost
+        db.execute("INSERT INTO data_sets (name, unit, budget, units, earlier_cost) VALUES (?, ?, ?, ?, ?)", entry)
     db.execute(
-        "INSERT OR REPLACE INTO site_runs (run, terms, key, count, schedule, paid, first_loss) "
-        "SELECT run, terms, key, count, schedule, paid, first_loss FROM runs "
-        "WHERE run NOT IN (SELECT run FROM site_runs WHERE sealed IS NOT NULL)"
+        "INSERT INTO site_runs (run, terms, key, count, schedule, paid, first_loss) "
+        "SELECT run, terms, key, count, schedule, paid, first_loss FROM runs"
     )
 
 
@@ -65,50 +72,50 @@ def compare(account: Database, records: OwnRecords) -> Comparison:
     """Find the sets that have had the rows of a file. One record cannot turn a set from `same` into neither."""
     sets = dict(account.rows("SELECT name, units FROM data_sets WHERE earlier_cost > 0"))
     if not sets:
-        return Comparison(set(), set())
+        return Comparison(set(), {})
     own, theirs, units = _matches(account, records.entries)
     shared = {name: min(len(own[name]), len(theirs[name])) for name in sets}
     same = {name for name, size in sets.items() if shared[name] >= max(2, min(size, units) / 2)}
-    # A set is ruled out once a file has claimed it, whose marks then stand for it. Format 2 knows a record under any
-    # columns, so its sets also are if one of them shows that the file is read as it was.
+    # A set is ruled out once a file has claimed it, whose marks then stand for it; or if this is another site's file
+    # of its run. Format 2 knows a record under any columns, so there any match shows that the file is read as it was.
     query = "SELECT name FROM data_sets WHERE budget IN (SELECT budget FROM data_sets JOIN files ON name = data_set)"
     ruled_out = {name for (name,) in account.rows(query)}
     second = {_name(run) for (run,) in _rows(account, "keys", "SELECT DISTINCT run FROM keys") if run != _FIRST}
     ruled_out |= second if second & same else set()
-    return Comparison(same, {name for name in sets.keys() - same if shared[name] or name not in ruled_out})
+    runs = {name.rpartition("-")[0] for name in same}
+    ruled_out |= {name for name in sets if name.rpartition("-")[0] in runs}
+    return Comparison(same, {name: shared[name] for name in sets if shared[name] or name not in ruled_out})
 
 
-def go_on(account: Database, run: str, sealed: SealedSet) -> SealedSet | None:
-    """Return the units with which such a release has begun a run, and note that the run has them from now on.
+def units_of(account: Database, run: str, sealed: SealedSet) -> SealedSet | None:
+    """Return the units with which such a release has begun a run. Each keeps its key, which decides its step.
 
-    A unit keeps its key, which decides its step. Returns None unless each of them is one whole unit of `sealed`, and
-    all have had the same weight: otherwise the run's noise has not covered its records, or would not.
+    Returns None unless each of them is one whole unit of `sealed`, and all have had the same weight: otherwise the
+    run's noise has not covered its records, or one of them would decide the weight of all.
     """
     members = [member for member in _members(account, run) if member[2]]
-    ((count,),) = account.rows("SELECT count FROM site_runs WHERE run = ?", run)
     by_digest = defaultdict(list)
     for unit in sealed.units:
         by_digest[_unit_digest(unit)].append(unit)
     is_person = sealed.noun == PERSON
     found = {key: unit for key, digest, _ in members for unit in by_digest[digest] if unit.key == key or not is_person}
-    weights = [weight for *_, weight in members]
-    had_persons = bool(count and msgspec.json.decode(count, type=Count).persons)
-    if not members or len(found) < len(members) or min(weights) < _EVEN * max(weights) or had_persons != is_person:
+    has_one_weight = len({weight for *_, weight in members}) == 1
+    if len(found) < len(members) or not has_one_weight or _count(account, run).persons != is_person:
         return None
     training = {unit.key for unit in found.values()}
     units = [replace(unit, key=key, is_held_out=False) for key, unit in found.items()]
     units += (unit for unit in sealed.side(held_out=True) if unit.key not in training)
-    sealed = SealedSet(sealed.noun, sorted(units, key=lambda unit: unit.key))
+    return SealedSet(sealed.noun, sorted(units, key=lambda unit: unit.key))
 
-    declared = msgspec.json.decode(count, type=Count).rows if count else 0
-    sizes = Sizes((declared * cells_of([_USUAL_ROW], is_held_out=False)).tolist(), 1.0, min(weights))
-    name = set_of(account, run)
+
+def go_on(account: Database, run: str, data: tuple[str, str, str]) -> None:
+    """Let such a run go on with its `units_of`. `data`: see `RunRecord.open`."""
+    weight = max(weight for *_, weight in _members(account, run))
+    sizes = Sizes((_count(account, run).rows * cells_of([_USUAL_ROW], is_held_out=False)).tolist(), 1.0, weight)
     account.connection.execute(
-        "UPDATE site_runs SET data_set = ?, unit = (SELECT unit FROM data_sets WHERE name = ?), sealed = ?, sizes = ?, "
-        "weight = ? WHERE run = ?",
-        (name, name, sealed.digest, msgspec.json.encode(sizes), min(weights), run),
+        "UPDATE site_runs SET data_set = ?, unit = ?, sealed = ?, sizes = ?, weight = ? WHERE run = ?",
+        (*data, msgspec.json.encode(sizes), weight, run),
     )
-    return sealed
 
 
 def set_of(account: Database, run: str) -> str:
@@ -135,6 +142,11 @@ def has_same_split(account: Database, run_id: str, sealed: SealedSet) -> bool:
 def _name(run: str) -> str:
     """Return the name of the set of a run, or of one of its counts: the beginnings of its id and of the site's."""
     return f"run-{run[:13]}"
+
+
+def _count(account: Database, run: str) -> Count:
+    ((count,),) = account.rows("SELECT count FROM runs WHERE run = ?", run)
+    return msgspec.json.decode(count, type=Count) if count else Count(rows=0, conversations=False)
 
 
 def _rows(account: Database, table: str, query: str, *values: object) -> list[tuple[Any, ...]]:

@@ -8,9 +8,9 @@ import numpy as np
 
 from fedgpt2.data.formats.record_values import as_text, is_missing
 from fedgpt2.data.sites.own_records import Entry
-from fedgpt2.model.chat.messages import Chat
+from fedgpt2.model.chat.messages import Chat, Message
 
-_LEAST_TEXT = 30  # characters; strangers share shorter ones, such as greetings and labels
+_LEAST_TEXT = 30  # bytes; strangers share shorter ones, such as greetings and labels
 _PASSAGE = 100  # bytes
 _ANCHORS = np.uint64(2**64 // 32)  # one place in 32 begins a passage, chosen by its first eight bytes
 _MIXING = np.uint64(0x9E3779B97F4A7C15)
@@ -32,15 +32,15 @@ def folded(text: str) -> str:
 
 def _parts(entry: Entry) -> Iterator[bytes]:
     content = entry.record.content
-    texts = (
-        [each.content for each in content.messages if each.role != "system"] if isinstance(content, Chat) else [content]
-    )
+    messages = content.messages if isinstance(content, Chat) else [Message("user", content)]
+    texts = [each.content for each in messages if each.role != "system"]
     yield _joined(texts)
-    for row in entry.rows if len(entry.rows) == 1 else ():  # a single message may be a greeting
-        yield _joined(
-            sorted(as_text(each) for each in row.values() if not (is_missing(each) or isinstance(each, bytes)))
-        )
-    for text in texts:
+    if len(entry.rows) == 1:  # a single message among others may be a greeting
+        values = [each for each in entry.rows[0].values() if not (is_missing(each) or isinstance(each, bytes))]
+        yield _joined(sorted(map(as_text, values)))
+        systems = {each.content for each in messages if each.role == "system"}
+        texts += (each for each in values if isinstance(each, str) and each not in systems)
+    for text in {*texts, *(line for each in texts for line in each.splitlines())}:
         if len(whole := _joined([text])) >= _LEAST_TEXT:
             yield whole
         if len(whole) > _PASSAGE:

@@ -6,7 +6,7 @@ each start seals them anew. All here raises DiskFullError or RunDirectoryError.
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import blake3
@@ -46,8 +46,14 @@ class OwnSet:
     """A sealed set, with the name under which the account has it."""
 
     name: str
+    unit: str  # as the account has it
     sealed: SealedSet
     report: Account = field(default_factory=Account)  # on the files, if they have just been read
+
+    @property
+    def entry(self) -> tuple[str, str, str]:
+        """What the record of a run has of it."""
+        return self.name, self.unit, self.sealed.digest
 
 
 def discard_answers(miner_folder: Path, run_id: str) -> None:
@@ -126,10 +132,8 @@ class Sealing:
         if found is None or self._folder is None:
             detail = "this site's run has ended, or its sealed set is gone, so it answers that run no more"
             raise self._fault or Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.RECORD_LOST)
-        ((unit,),) = self._account.rows("SELECT unit FROM data_sets WHERE name = ?", found.name)
         place = self._folder / _ANSWERS / name
-        data = found.name, unit, found.sealed.digest
-        record = RunRecord.open(self._account, cost_of(self._privacy.limit), place, terms, data)
+        record = RunRecord.open(self._account, cost_of(self._privacy.limit), place, terms, found.entry)
         if record["schedule"] and record["step_cost"] is None:  # earlier releases did not store it
             record.store(step_cost=earlier_accounts.STEP_SHARE * cost_of(epsilon))
         if name not in self._begun:
@@ -168,9 +172,10 @@ class Sealing:
         return next((msgspec.json.decode(schedule, type=Schedule).steps - done for schedule, done in found), -1)
 
     def _open(self, place: Path) -> None:
-        ((name, digest),) = self._account.rows("SELECT data_set, sealed FROM site_runs WHERE run = ?", place.name)
+        query = "SELECT data_set, unit, sealed FROM site_runs WHERE run = ?"
+        ((name, unit, digest),) = self._account.rows(query, place.name)
         if digest and (place / _SEALED).exists():
-            self._begun[place.name] = OwnSet(name, read_sealed(place / _SEALED))
+            self._begun[place.name] = OwnSet(name, unit, read_sealed(place / _SEALED))
         elif not digest and (self._steps_left(place.name) or any(place.iterdir())):
             self._go_on(place)
 
@@ -179,12 +184,15 @@ class Sealing:
         account = self._account
         name = earlier_accounts.set_of(account, place.name)
         records = read_records(self._own)
-        with account.transaction():
-            if sealed := earlier_accounts.go_on(account, place.name, records.sealed()):
-                self._begun[place.name] = OwnSet(name, sealed, records.account)
+        if sealed := earlier_accounts.units_of(account, place.name, records.sealed()):
+            privacy = replace(self._privacy, same_as=(*self._privacy.same_as, name))
+            with account.transaction():
+                own = OwnSet(*settle(account, self._own, privacy, records), sealed, records.account)
+                earlier_accounts.go_on(account, place.name, own.entry)
                 if not self._is_trial:
                     write_sealed(place / _SEALED, sealed)
-        if not sealed and place.name == self._run and not self.is_complete():
+            self._begun[place.name] = own
+        elif place.name == self._run and not self.is_complete():
             raise UsageError(
                 f"an earlier release began this run with other units than the {records.noun}s that {self._own.source} "
                 "has now, so it cannot go on; to go on from its weights, the host writes them with `fedgpt2 export`, "
@@ -199,4 +207,6 @@ class Sealing:
             if known := known_person(self._account, self._own, self._privacy):
                 raise UnitAsBeforeError(self._own.source, known) from error
             raise
-        return OwnSet(settle(self._account, self._own, self._privacy, records), records.sealed(), records.account)
+        if not records.entries:
+            raise CorpusError(f"{self._own.source} has no record with any text; name the right file, or --data.column")
+        return OwnSet(*settle(self._account, self._own, self._privacy, records), records.sealed(), records.account)

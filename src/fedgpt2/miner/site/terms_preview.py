@@ -150,7 +150,7 @@ def _unprotected(files: DataSource) -> OwnSet:
     records = (Record(each, place=getattr(each, "place", "")) for each in documents_of(files))
     units = [Unit(str(number).encode(), [record]) for number, record in enumerate(records)]
     report = source.header.account if isinstance(source, PreparedSource) else Account()
-    return OwnSet("", SealedSet("row", units), report)
+    return OwnSet("", "", SealedSet("row", units), report)
 
 
 async def show_offer(config: MinerConfig, signer: Signer, say: Callable[[str], None], *, may_quote: bool) -> RunTerms:
