@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from fedgpt2.cli.main import main
-from fedgpt2.errors import CorpusError, Refused, RunDirectoryError, UsageError
+from fedgpt2.errors import CorpusError, Refused, RunDirectoryError, SetupError, UsageError
 from fedgpt2.miner.site.data_sets import OverlapError, account_file
 from fedgpt2.miner.site.sealing import discard_answers
+from fedgpt2.training.privacy.accounting import cost_of
 from tests.support.documents import ROOT
 from tests.support.pasting import pasted
 from tests.support.sites import begin, budgets, snapshot, spend, started
@@ -99,7 +100,7 @@ def test_no_change_of_the_file_reaches_a_run_that_has_begun(change, run_id):
 def test_a_new_run_gets_the_file_as_it_is_and_never_the_set_of_another_run():
     begun(write("a.csv", notes(range(40))))
     Path("a.csv").unlink()
-    with started("a.csv", SITE) as sealing, pytest.raises(CorpusError, match=r"a\.csv"):
+    with started("a.csv", SITE) as sealing, pytest.raises(SetupError, match=r"a\.csv"):
         begin(sealing, OTHER_RUN)
     with started(write("a.csv", notes(range(50))), SITE) as sealing:
         assert len(begin(sealing, OTHER_RUN).sealed.units) == 50
@@ -243,6 +244,21 @@ def test_a_site_that_waits_pays_nothing_once_its_data_has_got_another_unit(secon
         with pytest.raises(Refused, match="another unit"):
             begin(waiting, RUN)
     assert spent()["a.csv"] == pytest.approx(3, abs=0.01)
+
+
+def test_what_records_have_spent_gives_no_budget_for_files_that_join_them():
+    name = spend(write("a.csv", notes(range(9))), 3)
+    Path("a.txt").write_text("\n".join(each["question"] for each in notes(range(9))))
+    assert "gives no ε" in refusal("a.txt", "--privacy.same_as", name)
+
+
+def test_all_counts_of_a_run_are_a_part_of_its_epsilon():
+    for count in range(40, 46):
+        with started(write("a.csv", notes(range(count))), SITE, "--privacy.epsilon", "20") as sealing:
+            sealing.record(RUN, "terms", 8)[0].count(cost_of(8), 0.01, lambda _weight: b"{}")
+            if count == 45:
+                begin(sealing, RUN, 8)
+    assert spent()["a.csv"] == pytest.approx(8, abs=1e-3)
 
 
 def test_lines_overlap_their_paragraphs():

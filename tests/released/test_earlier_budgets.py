@@ -1,5 +1,6 @@
 """What sites have spent under 0.8 and 0.9 still counts. test_runs.py finishes their runs."""
 
+import csv
 import json
 import shutil
 import sqlite3
@@ -50,18 +51,21 @@ def chats(count):
 
 
 def claimed(name):
-    """Return the sets of both sites' files."""
-    return [sealed(*flags).name for flags in FILES[name]]
+    """Return the sets of both sites' files. The owner of each is asked once about the other's."""
+    verdicts = [advised(refusal(*flags, kind=OverlapError), "--privacy.apart_from") for flags in FILES[name]]
+    return [sealed(*flags, *verdict).name for flags, verdict in zip(FILES[name], verdicts, strict=True)]
 
 
-def test_each_site_of_an_unfinished_run_is_a_set_with_a_part_of_the_cost_and_reading_writes_nothing(name):
+def test_each_site_of_an_unfinished_run_is_a_set_with_a_part_of_the_cost_and_reading_writes_nothing(name, capsys):
     before = snapshot(Path(STATE))
     assert all(100 < epsilon < EPSILON - 1 for epsilon in spent().values())
     assert sorted(each["unit"] for each in budgets().values()) == ["person" if name == "persons" else "row", "row"]
     if name == "persons":  # as that release has said
         assert list(spent().values()) == pytest.approx([302.4] * 2, abs=0.05)
     file, *flags = FILES[name][1]
-    assert main(["data", "verify", "--data.sites", "2", "--model.preset", "tiny", "--data.source", file, *flags]) == 0
+    verify = ["data", "verify", "--data.sites", "2", "--model.preset", "tiny", "--data.source", file, *flags]
+    assert main(verify)
+    assert main([*verify, *advised(capsys.readouterr().err.strip(), "--privacy.apart_from")]) == 0
     assert snapshot(Path(STATE)) == before
 
 
@@ -113,6 +117,19 @@ def test_an_unfinished_run_goes_on_only_if_no_row_would_decide_the_weight_of_all
         started(FILES[name][0][0], place.parents[1], run_id=place.name) as sealing,
     ):
         assert len(budgets()[sealing.present.name]["same_as"]) == 1  # so its payments meet all that the file has spent
+
+
+@pytest.mark.parametrize("name", ["persons"], indirect=True)
+def test_what_was_spent_for_smaller_units_is_not_inherited(finished):
+    visits, *flags = FILES[finished][1]
+    by_unit = {each["unit"]: name for name, each in budgets().items()}
+    Path("letter.txt").write_text("The cough has not stopped. " * 80)
+    assert "gives no ε" in refusal("letter.txt", "--privacy.same_as", by_unit["row"])
+
+    with Path(visits).open() as file:
+        table = [*(csv.DictReader(file) if visits.endswith(".csv") else map(json.loads, file))]
+    write("families.jsonl", [row | {PERSON: place // 9} for place, row in enumerate(table)])
+    assert "gives no ε" in refusal("families.jsonl", *flags, "--privacy.apart_from", by_unit["row"])
 
 
 def test_one_stock_conversation_makes_nobody_inherit(finished):

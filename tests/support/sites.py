@@ -51,7 +51,7 @@ def started(file: Path | str, folder: Path, *flags: str, run_id: str = "") -> It
 def begin(sealing: Sealing, run_id: str, epsilon: float = 1.0) -> OwnSet:
     """Let a site begin a run and pay for all of it, as far as its budget goes; return the set of that run."""
     record, own = sealing.record(run_id, "terms", epsilon)
-    record.begin(msgspec.json.encode(_SCHEDULE), 0.0, cost_of(epsilon), lambda _weight: b"{}")
+    record.begin(msgspec.json.encode(_SCHEDULE), cost_of(epsilon), 0.0, cost_of(epsilon), lambda _weight: b"{}")
     record.pay(1.0)
     return own
 

@@ -46,7 +46,7 @@ def answered(config: C, try_sealing: Callable[[C], object]) -> C:
             privacy: Privacy = config.privacy
             for name, finding, verdict in error.overlaps:
                 print(escaped(f"{error.source} {finding}."))
-                apart = [each for each in privacy.apart_from if name not in (each, each.rpartition(":")[0])]
+                apart: list[str] = [each for each in privacy.apart_from if name not in (each, each.rpartition(":")[0])]
                 if _answer("Is it the same data, which inherits what is spent? [y/n] ", error, "y yes n no")[0] == "y":
                     privacy = replace(privacy, same_as=(*privacy.same_as, name), apart_from=tuple(apart))
                 else:

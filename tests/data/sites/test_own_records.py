@@ -4,6 +4,7 @@ import json
 import re
 from pathlib import Path
 
+import openpyxl
 import pytest
 
 from fedgpt2.config import DataSource
@@ -149,6 +150,23 @@ def test_a_sheet_is_left_out_only_by_its_name(tmp_path, read):
     assert len(read(path, sheet="Data").entries) == 1
 
 
+def test_no_sheet_decides_the_side_of_another(tmp_path, read):
+    book = openpyxl.Workbook()
+    book.active.title = "test"
+    for row in (["question", "answer"], ["Is Ada ill?", "no"]):
+        book.active.append(row)
+    book.save(tmp_path / "a.xlsx")
+    with pytest.raises(UsageError, match=r"--data\.held_out none"):
+        read(tmp_path / "a.xlsx")
+    assert not read(tmp_path / "a.xlsx", held_out="none").entries[0].is_held_out
+
+
+@pytest.mark.parametrize("ids", [("aB3x", "Ab3X"), ("007", "7")])
+def test_ids_that_may_be_one_person_or_two_are_refused(tmp_path, read, ids):
+    with pytest.raises(CorpusError, match="spell both alike"):
+        read(written(tmp_path, [{"who": each, "text": f"A note on {each}."} for each in ids], "jsonl"), person="who")
+
+
 def test_no_file_decides_the_side_of_another(tmp_path, read):
     save(tmp_path / "data" / "test" / "a.txt", "One.")
     with pytest.raises(UsageError, match=r"--data\.held_out none"):
@@ -196,7 +214,7 @@ def test_the_id_of_a_conversation_may_be_that_of_its_person(tmp_path, read):
 def test_a_text_file_is_one_record_unless_its_owner_says_otherwise(tmp_path, read, record, wanted):
     own = read(save(tmp_path / "a.txt", "\nOne<|endoftext|>two\nthree\n \nfour\n", "\r\n"), record=record)
     assert {entry.record.place: entry.record.content for entry in own.entries} == wanted
-    assert own.noun == (record or "record")
+    assert own.noun == (record or "file")
 
 
 def test_no_text_is_cut(tmp_path, read):
@@ -207,9 +225,13 @@ def test_no_text_is_cut(tmp_path, read):
 
 def test_a_place_names_its_file_if_there_are_several(tmp_path, read):
     save(tmp_path / "data" / "a.txt", "One.")
-    written(tmp_path / "data", notes()[:1])
+    save(tmp_path / "data" / "b.txt", "Two.")
     places = [entry.record.place for entry in read(tmp_path / "data", record="line").entries]
-    assert places == ["line 1 of a.txt", "line 1 of rows.jsonl"]
+    assert places == ["line 1 of a.txt", "line 1 of b.txt"]
+
+    written(tmp_path / "data", notes()[:1])
+    with pytest.raises(CorpusError, match="one kind of unit"):
+        read(tmp_path / "data", record="line")
 
 
 @pytest.mark.parametrize(
@@ -286,7 +308,7 @@ def test_the_column_of_persons_is_never_detected_as_a_text(tmp_path, read, colum
     assert len(own.sealed().units) == 2
 
 
-@pytest.mark.parametrize("ids", [["007", 7, 7.0], [" Ann  Lee", "ann lee"], [{"a": 1, "b": 2}, {"b": 2.0, "a": 1}]])
+@pytest.mark.parametrize("ids", [["7", 7, 7.0], [" Ann  Lee", "Ann Lee"], [{"a": 1, "b": 2}, {"b": 2.0, "a": 1}]])
 def test_an_id_has_one_spelling_and_its_column_may_be_read(tmp_path, read, ids):
     path = written(tmp_path, [{"text": NOTE.format(n), "who": each} for n, each in enumerate([*ids, "other"])])
     assert len(read(path, person="who").sealed().units) == 2

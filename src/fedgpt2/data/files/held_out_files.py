@@ -1,6 +1,6 @@
 """Decide which of the listed files and sheets are held out, by `--data.held_out` or else by a card or their names."""
 
-import glob
+import os
 from collections.abc import Callable, Sequence
 
 from fedgpt2.config import DataSource
@@ -30,18 +30,21 @@ def splits_in(listing: Listing, config: DataSource) -> list[Split]:
 def separate_splits(listing: Listing, config: DataSource) -> list[Split]:
     """Do as `splits_in` for a protected site, where a file may be one record, which must not move the others.
 
-    Raises UsageError unless the flag, the card or its own name tells the side of each file of a folder or glob.
+    Raises UsageError unless the flag, the card or its own name tells the side of each file and sheet.
     """
     splits = splits_in(listing, config)
-    if config.held_out or listing.pattern.endswith(glob.escape(listing.files[0].path)):
-        return splits
+    is_one_file = os.path.isfile(os.path.expanduser(config.source.removeprefix("text:").removeprefix("parquet:")))
     for file, split in zip(listing.files, splits, strict=True):
-        by_card = listing.splits.get(file.path)
-        is_held_out = is_held_out_alone(file.path) if by_card is None else by_card is not Split.TRAIN
-        is_held_out |= bool(file.sheet and is_held_out_alone(f"{file.sheet.name}.xlsx"))
+        if config.held_out:
+            is_named = config.held_out not in (NO_FILES, OFF) and matches(file.path, config.held_out)
+            is_held_out = split is not Split.TRAIN or (is_named and not listing.validation)
+        else:
+            by_card = listing.splits.get(file.path)
+            is_held_out = not is_one_file and is_held_out_alone(file.path) if by_card is None else by_card < Split.TRAIN
+            is_held_out |= bool(file.sheet and is_held_out_alone(f"{file.sheet.name}.xlsx"))
         if is_held_out != (split is not Split.TRAIN):
             raise UsageError(
-                f"{file.path}: a protected site does not guess from the other files whether this one is held out; "
+                f"{file.path}: a protected site does not guess from the other files or sheets what is held out; "
                 f"name the held-out ones with --data.held_out, or add --data.held_out {NO_FILES}"
             )
     return splits

@@ -82,7 +82,8 @@ def read_records(config: DataSource) -> OwnRecords:
     readings: Counter[str] = Counter()
     unread: Counter[str] = Counter()
     changes: Counter[str] = Counter()
-    has_text_file = False
+    nouns = set()
+    spellings: dict[str, str] = {}
     conversations: dict[str, str] = {}  # the file of each id
     for listed, split in zip(listing.files, separate_splits(listing, files.config), strict=True):
         with opened_file(listing, listed, files.config, rules, lambda _size: None) as file:
@@ -92,15 +93,17 @@ def read_records(config: DataSource) -> OwnRecords:
                     f"{file.name}: a protected site reads no tokens; name the text that they were made from"
                 )
             is_text = kind is FORMATS["text"]
-            has_text_file |= is_text
+            nouns |= {config.record or "file"} if is_text else set()
             suffix = f" of {file.name}" if len(listing.files) > 1 else ""
-            for entry in _of_text(file, suffix) if is_text else _of_table(file, kind, suffix, unread):
+            for entry in _of_text(file, suffix) if is_text else _of_table(file, kind, suffix, unread, spellings):
+                if not is_text:
+                    nouns.add("conversation" if entry.rows and message_ids(entry.rows[0], config) else "record")
                 _check_in_one_file(entry, file, conversations)
                 entries.append(entry if split is Split.TRAIN else entry._replace(is_held_out=True))
             readings[how_read(file, kind)] += 1
             unread += file.outside
             changes += file.changes
-    if config.record and not has_text_file:
+    if config.record and config.record not in nouns:
         raise UsageError(f"--data.record {config.record}: {config.source} has no text file; leave that flag out")
     person = config.person_column.strip().casefold()
     further = {name: count for name, count in unread.items() if name.strip().casefold() != person}
@@ -108,7 +111,7 @@ def read_records(config: DataSource) -> OwnRecords:
         raise UnitNotNamedError(config.source, list(further))
     account = Account(readings=readings, unread=further, changes=changes)
     # Only a flag ends the draws. If the files could, one record would decide the side of all others.
-    return OwnRecords(entries, _noun(config, entries), config.held_out in ("", NO_FILES), account)
+    return OwnRecords(entries, _noun(config, nouns), config.held_out in ("", NO_FILES), account)
 
 
 def _check_in_one_file(entry: Entry, file: OpenFile, conversations: dict[str, str]) -> None:
@@ -121,17 +124,16 @@ def _check_in_one_file(entry: Entry, file: OpenFile, conversations: dict[str, st
         )
 
 
-def _noun(config: DataSource, entries: Sequence[Entry]) -> str:
-    """Return what a unit is. Raises CorpusError if one record could change that."""
+def _noun(config: DataSource, nouns: set[str]) -> str:
+    """Return what a unit is, from the `nouns` of all records. Raises CorpusError if one record could change that."""
     if config.person_column:
         return PERSON
-    of_messages = {bool(entry.rows and message_ids(entry.rows[0], config)) for entry in entries}
-    if len(of_messages) > 1:
+    if len(nouns) > 1:
         raise CorpusError(
-            f"{config.source} has both messages in rows and other records, but a protected site has one kind of unit; "
-            "write each conversation as one record, or name the persons with --data.person"
+            f"{config.source} has {' and '.join(f'{noun}s' for noun in sorted(nouns))}, but a protected site has one "
+            "kind of unit; write all as records of a table or of JSON, or name their persons with --data.person"
         )
-    return config.record or ("conversation" if True in of_messages else "record")
+    return next(iter(nouns), "record")
 
 
 def _of_text(file: OpenFile, suffix: str) -> Iterator[Entry]:
@@ -162,8 +164,13 @@ def _of_text(file: OpenFile, suffix: str) -> Iterator[Entry]:
             yield Entry(Record(content, place=place), "", is_held_out=False, rows=())
 
 
-def _of_table(file: OpenFile, kind: Format, suffix: str, unread: Counter[str]) -> list[Entry]:
-    """Return the records of a table or a JSON file, and count their `unread` columns. `suffix`: the end of a place."""
+def _of_table(
+    file: OpenFile, kind: Format, suffix: str, unread: Counter[str], spellings: dict[str, str]
+) -> list[Entry]:
+    """Return the records of a table or a JSON file, and count their `unread` columns.
+
+    `suffix`: the end of a place. `spellings`: see `person_of`.
+    """
     config = file.config
     usual = [document for batch in kind.read(file) if not isinstance(batch, LongDocument) for document in batch]
     entries: list[Entry] = []
@@ -174,7 +181,7 @@ def _of_table(file: OpenFile, kind: Format, suffix: str, unread: Counter[str]) -
             continue
         where = f"{file.name}: {rows[0].place}"
         values = [row.value for row in rows if isinstance(row.value, dict)]
-        person = person_of(values, config.person_column, where) if config.person_column else ""
+        person = person_of(values, config.person_column, where, spellings) if config.person_column else ""
         unit = person or len(entries)
         if any(row.origin and units.setdefault(row.origin, unit) != unit for row in rows):
             raise UnreadableTextError(

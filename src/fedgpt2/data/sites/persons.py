@@ -11,16 +11,24 @@ from fedgpt2.terminal import escaped
 _SHOWN_COLUMNS = 12
 
 
-def person_of(rows: Sequence[Record], column: str, where: str) -> str:
-    """Return the id of the person whom the `rows` of one record name in `column`, in one spelling.
+def person_of(rows: Sequence[Record], column: str, where: str, spellings: dict[str, str]) -> str:
+    """Return the id of the person whom the `rows` of one record name in `column`, without letter case or leading zeros.
 
-    `where`: the record's file and place, for messages. Raises CorpusError unless they name exactly one.
+    `where`: the record's file and place, for messages. `spellings`: of the ids so far, to which this one is added.
+    Raises CorpusError unless they name exactly one person, whose id has only one spelling.
     """
     wanted = column.strip().casefold()
     cells = [cell for row in rows for cell in _cells(row)]
     found = {_spelt(value) for name, value in cells if name.strip().casefold() == wanted} - {""}
     if len(found) == 1:
-        return found.pop()
+        spelt = found.pop()
+        person = re.sub(r"^0*(\d+)$", r"\1", spelt.casefold())
+        if (first := spellings.setdefault(person, spelt)) != spelt:
+            raise CorpusError(
+                f"{where} has the id {escaped(spelt[:40])}, and another record has {escaped(first[:40])}; spell both "
+                "alike if they are one person, and otherwise let them differ in more than letter case or leading zeros"
+            )
+        return person
     if found:
         raise CorpusError(f"{where} has several persons in {column}; name there the one whom the conversation is about")
     names = ", ".join(list(dict.fromkeys(name for name, _ in cells))[:_SHOWN_COLUMNS]) or "none"
@@ -41,10 +49,10 @@ def _cells(value: object, name: str = "") -> Iterator[tuple[str, object]]:
 
 
 def _spelt(value: object) -> str:
-    """Return an id as it is in every format: a spreadsheet drops the zeros of 007, and pandas writes 7.0."""
+    """Return an id as it is in every format: pandas writes 7.0 for 7."""
     if is_missing(value) or value in ([], {}):
         return ""
     if isinstance(value, dict):  # a table gives all objects the same keys in one order, and JSON does not
         return json.dumps({str(key): spelt for key, each in value.items() if (spelt := _spelt(each))}, sort_keys=True)
-    text = " ".join((value.hex() if isinstance(value, bytes) else as_text(value)).casefold().split())
-    return re.sub(r"^0*(\d+?)(\.0)?$", r"\1", text)
+    text = " ".join((value.hex() if isinstance(value, bytes) else as_text(value)).split())
+    return re.sub(r"^(\d+)\.0$", r"\1", text)

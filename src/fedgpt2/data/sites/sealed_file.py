@@ -36,7 +36,7 @@ def read_sealed(file: Path) -> SealedSet:
         whole = file.read_bytes()
     content = whole[:-_HASH_BYTES]
     if blake3.blake3(content).digest() != whole[-_HASH_BYTES:]:
-        raise RunDirectoryError(f"{file} is damaged; restore it from a backup, or delete it")
+        raise RunDirectoryError(f"{file} is damaged; restore it, or this site must leave its run and delete it")
     values = values_in(lambda start, stop: content[start:stop], 0, len(content))
     head = next(values)
     documents = (each for batch in batches_of(values) for each in cast("list[Document]", batch))

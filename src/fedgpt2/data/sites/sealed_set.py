@@ -47,7 +47,7 @@ class Unit:
 class SealedSet:
     """All that a run knows of a site's files."""
 
-    noun: str  # what a unit is: "record", "line", "paragraph", "conversation" or `PERSON`
+    noun: str  # what a unit is: "record", "conversation", "file", "line", "paragraph" or `PERSON`
     units: Sequence[Unit]  # in the order of their keys
 
     @cached_property

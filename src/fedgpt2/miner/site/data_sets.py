@@ -123,9 +123,10 @@ def known_person(account: Database, own: DataSource, privacy: Privacy) -> str:
     return "".join(unit.partition(_BY)[2] or NO_PERSON for (unit,) in units)
 
 
-def settle(account: Database, own: DataSource, privacy: Privacy, records: OwnRecords) -> tuple[str, str]:
+def settle(account: Database, own: DataSource, privacy: Privacy, records: OwnRecords, run: str = "") -> tuple[str, str]:
     """Enter the `records` of the files `own` into the account; return the name of their set, and its unit.
 
+    `run`: the name of an earlier release's run with which they go on.
     Also raises OverlapError, and UsageError for an unknown set, or one that has spent its budget by another unit.
     """
     unit = f"{PERSON}{_BY}{own.person_column.strip().casefold()}" if records.noun == PERSON else records.noun
@@ -134,11 +135,11 @@ def settle(account: Database, own: DataSource, privacy: Privacy, records: OwnRec
         name = privacy.name or _name_at(account, own) or _new_name(db, own)
         said = _verdicts(db, privacy)
         db.execute("INSERT OR IGNORE INTO data_sets (name, unit, budget) VALUES (?, ?, ?)", (name, unit, name))
-        earlier = earlier_accounts.compare(account, records)
+        earlier = earlier_accounts.compare(account, records, run)
         for other in {*privacy.same_as, *(earlier.same - {*said, *_apart(db, name)})}:
             budget = "SELECT budget FROM data_sets WHERE name = ?"
             db.execute(f"UPDATE data_sets SET budget = ({budget}) WHERE budget = ({budget})", (name, other))  # noqa: S608
-        _check_unit(db, own, name, unit)
+        _check_unit(db, own, name, unit, earlier.finer)
 
         db.executemany("INSERT OR IGNORE INTO marks VALUES (?, ?)", ((mark, name) for mark in sorted(marks)))
         _check_overlaps(account, own, name, said, earlier.possible)
@@ -187,7 +188,7 @@ def _new_name(db: sqlite3.Connection, own: DataSource) -> str:
 def _verdicts(db: sqlite3.Connection, privacy: Privacy) -> dict[str, int]:
     """Return the sets of `apart_from`, each with the overlap that it names, or 0. Raises UsageError."""
     known = {name for (name,) in db.execute("SELECT name FROM data_sets")}
-    apart = {}
+    apart: dict[str, int] = {}
     for value in privacy.apart_from:
         name, _, size = value.rpartition(":")
         apart |= {name: int(size)} if value not in known and size.isdecimal() else {value: 0}
@@ -200,8 +201,11 @@ def _verdicts(db: sqlite3.Connection, privacy: Privacy) -> dict[str, int]:
     return apart
 
 
-def _check_unit(db: sqlite3.Connection, own: DataSource, name: str, unit: str) -> None:
-    """Give all sets with the same data this unit. Raises UsageError if one has spent by another, which says nothing."""
+def _check_unit(db: sqlite3.Connection, own: DataSource, name: str, unit: str, finer: set[str]) -> None:
+    """Give all sets with the same data this unit. Raises UsageError if one has spent by another, which says nothing.
+
+    `finer`: see `Comparison`.
+    """
     query = (
         "SELECT b.name, b.unit, b.cost + b.earlier_cost FROM data_sets a JOIN data_sets b USING (budget) "
         "WHERE a.name = ?"
@@ -210,13 +214,15 @@ def _check_unit(db: sqlite3.Connection, own: DataSource, name: str, unit: str) -
     for other, had, cost in db.execute(query, (name,)).fetchall():
         if not cost:  # a site that has sealed it by its former unit can then pay nothing
             db.execute("UPDATE data_sets SET unit = ? WHERE name = ?", (unit, other))
-        elif had not in (unit, as_earlier):
+        elif had not in (unit, as_earlier) or other in finer:
             noun, _, column = had.partition(_BY)
             flag = {"--data.person": column or "COLUMN"} if noun == PERSON else {"--data.record": noun}
             before = f", with {shell_flags(flag)}" if noun in (PERSON, "line", "paragraph") else ""
+            before += ", after giving that column its former name" * bool(column and unit.startswith(PERSON))
             anew = shell_flags({"--privacy.name": _new_name(db, own), "--privacy.apart_from": other})
+            former = "of its smaller units" if had == as_earlier else had
             raise UsageError(
-                f"{own.source}: the data set {other} has spent for each {had}, which gives no ε for each {unit}; "
+                f"{own.source}: the data set {other} has spent for each {former}, which gives no ε for each {unit}; "
                 f"read it as before{before}, or begin a budget that ignores those runs with {anew}"
             )
 
@@ -238,11 +244,9 @@ def _check_overlaps(
     shared = Counter(earlier)
     shared.update(dict(db.execute(f"{query} GROUP BY 1", (name,))))
     apart = _apart(db, name)
-    for other, size in said.items():  # a flag that stays in a script must not accept whatever comes later
-        apart[other] = max(size, apart.get(other, shared[other]))
-        db.executemany(
-            "REPLACE INTO apart VALUES (?, ?, ?)", [(name, other, apart[other]), (other, name, apart[other])]
-        )
+    for named, size in said.items():  # a flag that stays in a script must not accept whatever comes later
+        apart[named] = most = max(size, apart.get(named, shared[named]))
+        db.executemany("REPLACE INTO apart VALUES (?, ?, ?)", [(name, named, most), (named, name, most)])
     overlaps = []
     for other in data_sets(account):
         size = shared.get(other.name, -1)

@@ -11,6 +11,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
+from functools import cache
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, NamedTuple
@@ -32,6 +33,7 @@ from fedgpt2.training.privacy.sizes import Sizes, cells_of
 ROW = "row"  # the unit of such a set, unless it had persons
 STEP_SHARE = 0.99  # of the cost of such a run
 _FIRST = "0.8.0"  # in format 2, the run of the entries of format 1
+_PIECE_BYTES = 1000  # the most of a row of plain text
 _CLOSING = (
     "CREATE TABLE IF NOT EXISTS spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID",
     "CREATE TRIGGER closed BEFORE INSERT ON spent "
@@ -45,6 +47,7 @@ class Comparison(NamedTuple):
 
     same: set[str]  # it has most of their rows, or they have most of its units
     possible: dict[str, int]  # all that cannot be ruled out, each with the number of shared rows
+    finer: set[str]  # that have had one of its units as several
 
 
 def carry_over(account: Database) -> None:
@@ -68,23 +71,31 @@ def carry_over(account: Database) -> None:
     )
 
 
-def compare(account: Database, records: OwnRecords) -> Comparison:
-    """Find the sets that have had the rows of a file. One record cannot turn a set from `same` into neither."""
+def compare(account: Database, records: OwnRecords, run: str = "") -> Comparison:
+    """Find the sets that have had the rows of a file. One record cannot turn a set from `same` into none of these.
+
+    Without a shared row, a set may still have had the file, read otherwise. Only the other sites of a `run` with which
+    the file goes on are ruled out.
+    """
     sets = dict(account.rows("SELECT name, units FROM data_sets WHERE earlier_cost > 0"))
-    if not sets:
-        return Comparison(set(), {})
-    own, theirs, units = _matches(account, records.entries)
-    shared = {name: min(len(own[name]), len(theirs[name])) for name in sets}
-    same = {name for name, size in sets.items() if shared[name] >= max(2, min(size, units) / 2)}
-    # A set is ruled out once a file has claimed it, whose marks then stand for it; or if this is another site's file
-    # of its run. Format 2 knows a record under any columns, so there any match shows that the file is read as it was.
-    query = "SELECT name FROM data_sets WHERE budget IN (SELECT budget FROM data_sets JOIN files ON name = data_set)"
-    ruled_out = {name for (name,) in account.rows(query)}
-    second = {_name(run) for (run,) in _rows(account, "keys", "SELECT DISTINCT run FROM keys") if run != _FIRST}
-    ruled_out |= second if second & same else set()
-    runs = {name.rpartition("-")[0] for name in same}
-    ruled_out |= {name for name in sets if name.rpartition("-")[0] in runs}
-    return Comparison(same, {name: shared[name] for name in sets if shared[name] or name not in ruled_out})
+    found = _matches(account, records.entries) if sets else []
+    units = len({unit for unit, _, _ in found})
+    comparison = Comparison(set(), {}, set())
+    for name, size in sets.items():
+        common: dict[object, set[bytes]] = {}  # by unit, the entries that have had all its records which are found
+        for unit, _, entries in found:
+            if name in entries:
+                common[unit] = common.get(unit, entries[name]) & entries[name]
+        shared = min(len(common), len({record.digest for _, record, entries in found if name in entries}))
+        if shared >= max(2, min(size, units) / 2):
+            comparison.same.add(name)
+        if shared or not (run and name.startswith(_name(run[:9]))):
+            comparison.possible[name] = shared
+        # Only the cost of a long record that is found covers all its pieces.
+        had_pieces = {name in entries for _, record, entries in found if _is_long(record)} == {False}
+        if not all(common.values()) or (had_pieces and records.noun != PERSON):
+            comparison.finer.add(name)
+    return comparison
 
 
 def units_of(account: Database, run: str, sealed: SealedSet) -> SealedSet | None:
@@ -192,28 +203,28 @@ def _costs(account: Database) -> dict[str, float]:
     return {name: cost for name, cost in costs.items() if cost}
 
 
-def _matches(
-    account: Database, entries: Iterable[Entry]
-) -> tuple[defaultdict[str, set[object]], defaultdict[str, set[bytes]], int]:
-    """Return by set the file's units that it has had, and its own entries for these; and the number of all units."""
+def _matches(account: Database, entries: Iterable[Entry]) -> list[tuple[object, Record, dict[str, set[bytes]]]]:
+    """Return each record of a file with its unit, and by set the entries that have had it."""
     first = {entry: name for name, entry in _first_entries(account)}
-    has_keys = account.has_table("keys")
-    own: defaultdict[str, set[object]] = defaultdict(set)
-    theirs: defaultdict[str, set[bytes]] = defaultdict(set)
-    units = set()
-    links_of: dict[bytes, list[tuple[str, bytes]]] = {}
+
+    @cache  # thousands of records may share a phrase
+    def links_of(key: bytes) -> list[tuple[str, bytes]]:
+        links = [(_FIRST, key), *_rows(account, "keys", "SELECT run, entry FROM keys WHERE key = ?", key)]
+        return [(first.get(entry, "") if run == _FIRST else _name(run), entry) for run, entry in links]
+
+    found: list[tuple[object, Record, dict[str, set[bytes]]]] = []
     for each in entries:
-        units.add(unit := each.person or each.record.digest)
         values = sorted(str(value) for row in each.rows for value in row.values() if not is_missing(value))
+        by_set = defaultdict(set)
         for key in (*_keys(each.record), _hash("record", values)):  # not the id, which made-up rows have too
-            if key not in links_of:
-                query = "SELECT run, min(entry) FROM keys WHERE key = ? GROUP BY run"
-                links_of[key] = [(_FIRST, key), *(account.rows(query, key) if has_keys else ())]
-            for run, entry in links_of[key]:
-                if name := first.get(entry) if run == _FIRST else _name(run):
-                    own[name].add(unit)
-                    theirs[name].add(each.record.digest if run != _FIRST else entry)
-    return own, theirs, len(units)
+            for name, entry in links_of(key):
+                by_set[name].add(entry)
+        found.append((each.person or each.record.digest, each.record, dict(by_set)))
+    return found
+
+
+def _is_long(record: Record) -> bool:
+    return isinstance(record.content, str) and len(record.content.encode()) > _PIECE_BYTES
 
 
 def _keys(record: Record) -> tuple[bytes, bytes]:

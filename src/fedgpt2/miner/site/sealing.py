@@ -17,7 +17,7 @@ from fedgpt2.data.reading_report import Account
 from fedgpt2.data.sites.own_records import UnitNotNamedError, read_records
 from fedgpt2.data.sites.sealed_file import read_sealed, write_sealed
 from fedgpt2.data.sites.sealed_set import SealedSet
-from fedgpt2.errors import CorpusError, Reason, Refused, UsageError
+from fedgpt2.errors import CorpusError, Reason, Refused, SetupError, UsageError
 from fedgpt2.miner.site import earlier_accounts
 from fedgpt2.miner.site.data_sets import known_person, open_account, settle, statement
 from fedgpt2.protocol.public_detail import PublicDetail
@@ -96,7 +96,7 @@ class Sealing:
         self._is_trial = is_trial
         self._begun: dict[str, OwnSet] = {}
         self._new: OwnSet | None = None
-        self._fault: CorpusError | None = None
+        self._fault: SetupError | None = None
         with disk_errors(folder or Path()):
             places = sorted(folder.glob(f"{_ANSWERS}/*-*")) if folder else []
         begun = [place for place in places if self._steps_left(place.name) >= 0]
@@ -107,7 +107,7 @@ class Sealing:
         try:
             self._new = None if self._run else self._seal()
         except CorpusError as error:  # which matters only if a new link leads to a new run
-            self._fault = error
+            self._fault = SetupError(str(error))  # which ends the site, and is no refusal that it sends
             self._run = next((run for run in self._begun if self._steps_left(run)), "")
             if not self._run:
                 raise
@@ -123,7 +123,7 @@ class Sealing:
     def record(self, run: str, terms: str, epsilon: float) -> tuple[RunRecord, OwnSet]:
         """Return the site's record of a run, and its set. It takes no time that depends on a unit.
 
-        Also raises Refused, and CorpusError for a new run if the files could not be read.
+        Also raises Refused, and SetupError for a new run if the files could not be read.
         `run`: the run's id, followed by whatever else tells this site's part in it from all others.
         `terms`: a digest of all that must not change once a step has been answered. `epsilon`: that of the terms.
         """
@@ -187,7 +187,7 @@ class Sealing:
         if sealed := earlier_accounts.units_of(account, place.name, records.sealed()):
             privacy = replace(self._privacy, same_as=(*self._privacy.same_as, name))
             with account.transaction():
-                own = OwnSet(*settle(account, self._own, privacy, records), sealed, records.account)
+                own = OwnSet(*settle(account, self._own, privacy, records, place.name), sealed, records.account)
                 earlier_accounts.go_on(account, place.name, own.entry)
                 if not self._is_trial:
                     write_sealed(place / _SEALED, sealed)

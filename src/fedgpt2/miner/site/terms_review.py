@@ -114,10 +114,9 @@ class Review:
                 f"{number:,} of your {many(len(records), 'record')} {escaped(cause)}; check that this is the right "
                 "file, and name its columns with --data.column QUESTION,ANSWER"
             )
-        has_text = any(isinstance(each.content, str) for each in records)
-        if has_text and self.noun == "record" and len(records) < _FEW_UNITS:
+        if self.noun == "file" and len(records) < _FEW_UNITS:
             return (
-                f"it has only {many(len(records), 'record')}, which the noise would drown; a text file is one record, "
+                f"the noise would drown {many(len(records), 'file')}; a text file is one record, "
                 "unless --data.record line or --data.record paragraph says that each of these is about somebody else"
             )
         return ""

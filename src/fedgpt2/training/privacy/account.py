@@ -25,8 +25,8 @@ TABLES = (
     "CREATE TABLE IF NOT EXISTS data_sets (name TEXT PRIMARY KEY, unit TEXT, budget TEXT, units INTEGER, "
     "cost REAL NOT NULL DEFAULT 0, earlier_cost REAL NOT NULL DEFAULT 0)",
     "CREATE TABLE IF NOT EXISTS site_runs (run TEXT PRIMARY KEY, terms TEXT, key BLOB, data_set TEXT, unit TEXT, "
-    "sealed TEXT, counted TEXT, count BLOB, schedule BLOB, sizes BLOB, weight REAL, step_cost REAL, "
-    "paid REAL DEFAULT 0, misses INTEGER DEFAULT 0, reading_misses INTEGER DEFAULT 0, first_loss REAL)",
+    "sealed TEXT, counted TEXT, count BLOB, schedule BLOB, sizes BLOB, weight REAL, step_cost REAL, first_loss REAL, "
+    "taken REAL DEFAULT 0, paid REAL DEFAULT 0, misses INTEGER DEFAULT 0, reading_misses INTEGER DEFAULT 0)",
     "CREATE TABLE IF NOT EXISTS steps (run TEXT, step INTEGER, digest TEXT, PRIMARY KEY (run, step)) WITHOUT ROWID",
 )
 _ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much to spare
@@ -64,10 +64,9 @@ class RunRecord:
                 if schedule:
                     raise _other_terms() if stored[0] != terms else _lost("the run has begun with other units")
                 key = secrets.token_bytes(32)
-                entry = (
-                    "INSERT OR REPLACE INTO site_runs (run, terms, key, data_set, unit, sealed) VALUES (?,?,?,?,?,?)"
-                )
-                db.execute(entry, (folder.name, terms, key, *data))
+                db.execute("INSERT OR IGNORE INTO site_runs (run) VALUES (?)", (folder.name,))
+                entry = "UPDATE site_runs SET (terms, key, data_set, unit, sealed, count) = (?, ?, ?, ?, ?, NULL)"
+                db.execute(f"{entry} WHERE run = ?", (terms, key, *data, folder.name))
         with disk_errors(folder):  # only now, so that no kill leaves a folder without its entry
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             fsync_folder(folder.parent)
@@ -93,16 +92,21 @@ class RunRecord:
         """
         with self.account.transaction():
             if not self["count"] or not (self["schedule"] or self["counted"] == f"{self.limit} {self._spent()}"):
-                weight = self._affordable(cost)
+                weight = self._affordable(cost, cost)
                 self._charge(weight**2 * share * cost)
                 self.store(count=make(weight), counted=f"{self.limit} {self._spent()}")
             return bytes(self["count"])
 
-    def begin(self, schedule: bytes, size_cost: float, step_cost: float, sizes: Callable[[float], bytes]) -> None:
-        """Fix the schedule and the weight of all units, and pay for `sizes(weight)`, unless the run has begun."""
+    def begin(
+        self, schedule: bytes, cost: float, size_cost: float, step_cost: float, sizes: Callable[[float], bytes]
+    ) -> None:
+        """Fix the schedule and the weight of all units, and pay for `sizes(weight)`, unless the run has begun.
+
+        `cost`: the most that the run may take, with all its counts.
+        """
         with self.account.transaction():
             if not self["schedule"]:
-                weight = self._affordable(size_cost + step_cost)
+                weight = self._affordable(size_cost + step_cost, cost)
                 self._charge(weight**2 * size_cost)
                 self.store(schedule=schedule, weight=weight, step_cost=step_cost, sizes=sizes(weight))
             elif self["schedule"] != schedule:
@@ -153,9 +157,10 @@ class RunRecord:
     def _spent(self) -> float:
         return spent_by(self.account, self["data_set"])
 
-    def _affordable(self, cost: float) -> float:
+    def _affordable(self, cost: float, whole: float) -> float:
         """Return the weight, 0 to 1, of all units: if their contributions are multiplied by w, they spend w² `cost`."""
-        return min(1.0, math.sqrt(max(0.0, self.limit - self._spent()) / cost))
+        left = min(self.limit - self._spent(), whole - self["taken"])
+        return min(1.0, math.sqrt(max(0.0, left) / cost))
 
     def _charge(self, cost: float) -> None:
         if cost and self._spent() + cost > self.limit * (1 + _ROUNDING):
@@ -164,6 +169,7 @@ class RunRecord:
             detail = f"{self['data_set']} has too little budget left for this run; start again with {needed}"
             raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.OWN_DATA_UNUSABLE)
         with self.account.transaction() as db:
+            self.store(taken=self["taken"] + cost)
             payment = "UPDATE data_sets SET cost = cost + ? WHERE name = ? AND unit = ?"
             if not db.execute(payment, (cost, self["data_set"], self["unit"])).rowcount:
                 raise _lost(f"another command has given {self['data_set']} another unit; start this one again")

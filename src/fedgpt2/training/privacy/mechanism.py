@@ -92,7 +92,7 @@ class Mechanism:
         self.count(model, check)
         if (content := self.record.answer(step)) is None:
             self._pace.try_out(model, check)  # so that no budget is spent on noise alone
-        costs = SIZE_SHARE * self._cost, STEP_SHARE * self._cost
+        costs = self._cost, SIZE_SHARE * self._cost, STEP_SHARE * self._cost
         self.record.begin(msgspec.json.encode(schedule), *costs, self._noised_sizes)
         if content is not None:
             return content
