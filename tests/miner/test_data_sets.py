@@ -261,6 +261,31 @@ def test_all_counts_of_a_run_are_a_part_of_its_epsilon():
     assert spent()["a.csv"] == pytest.approx(8, abs=1e-3)
 
 
+@pytest.mark.parametrize("count", [40, 41], ids=["unchanged", "changed"])
+def test_nothing_tells_whether_the_file_has_changed_between_two_starts(count):
+    counts = iter([b"1", b"2"])
+    for size in (40, count):
+        with started(write("a.csv", notes(range(size))), SITE) as sealing:
+            sent = sealing.record(RUN, "terms", 1)[0].count(cost_of(1), 0.01, lambda _weight: next(counts))
+    assert sent == b"2"
+
+    begun(write("a.csv", notes(range(40))))
+    discard_answers(SITE, RUN)
+    with started(write("a.csv", notes(range(count))), SITE) as sealing, pytest.raises(Refused, match="has ended"):
+        sealing.record(RUN, "terms", 1)
+
+
+def test_a_run_that_has_begun_follows_stricter_flags_or_stops():
+    other = spend(write("b.csv", notes(range(100, 120))), 8)
+    with started(write("a.csv", visits(range(40))), SITE, *RECORDS) as sealing:
+        begin(sealing, RUN, 3)
+    with pytest.raises(UsageError, match="each record"):
+        sealed("a.csv", *PERSONS, run_id=RUN)
+    for flags in (("--privacy.epsilon", "1"), ("--privacy.same_as", other)):
+        with started("a.csv", SITE, *RECORDS, *flags, run_id=RUN) as sealing, pytest.raises(Refused, match="budget"):
+            begin(sealing, RUN, 3)
+
+
 def test_lines_overlap_their_paragraphs():
     for name in ("a.txt", "b.txt"):
         Path(name).write_text("\n\n".join(f"{words(number)}\n{words(-number)}" for number in range(1, 9)))

@@ -161,7 +161,7 @@ def test_no_sheet_decides_the_side_of_another(tmp_path, read):
     assert not read(tmp_path / "a.xlsx", held_out="none").entries[0].is_held_out
 
 
-@pytest.mark.parametrize("ids", [("aB3x", "Ab3X"), ("007", "7")])
+@pytest.mark.parametrize("ids", [("aB3x", "Ab3X"), ("007", "7"), ("Jos\u00e9", "Jose\u0301"), ("P1", "P\u200b1")])
 def test_ids_that_may_be_one_person_or_two_are_refused(tmp_path, read, ids):
     with pytest.raises(CorpusError, match="spell both alike"):
         read(written(tmp_path, [{"who": each, "text": f"A note on {each}."} for each in ids], "jsonl"), person="who")
@@ -291,6 +291,13 @@ def test_the_keys_beside_an_exported_conversation_may_name_its_person(tmp_path, 
     with pytest.raises(UnitNotNamedError, match=r"account\.uuid"):
         read(path)
     assert read(path, person="account.uuid").entries[0].person == "a"
+
+
+def test_the_key_beside_a_list_of_records_may_name_their_person(tmp_path, read):
+    for patient in "ab":
+        visits = [{"text": f"Visit {number} of {patient}."} for number in range(4)]
+        save(tmp_path / "data" / f"{patient}.json", json.dumps({"patient": patient, "visits": visits}))
+    assert [len(unit.records) for unit in read(tmp_path / "data", person="patient").sealed().units] == [4, 4]
 
 
 @pytest.mark.parametrize("form", FORMS)

@@ -127,7 +127,9 @@ def test_count_sizes_and_steps_have_the_noise_that_their_shares_need_and_the_acc
 def test_one_unit_moves_the_exact_sizes_by_at_most_their_sensitivity():
     def moved(rows, tokens, targets, is_held_out):
         row = Example(np.zeros(tokens + 1, np.uint16), np.arange(tokens + 1) > tokens - targets)
-        return np.linalg.norm(cells_of([row] * rows, is_held_out=is_held_out))
+        # A marked copy of a record holds out a unit that has trained.
+        marked = cells_of([row] * rows, is_held_out=True) * is_held_out
+        return np.linalg.norm(cells_of([row] * rows, is_held_out=False) - marked)
 
     sizes = itertools.product((1, 2, 3, 100, 9000), (1, 2, 5, 64, 8192, 10_000), (0, 1, 5), (False, True))
     norms = [moved(*each) for each in sizes]

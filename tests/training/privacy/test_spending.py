@@ -88,10 +88,11 @@ def test_a_run_that_has_not_begun_counts_anew_once_another_has_spent_the_budget(
     assert home.start("one", ALIKE).count() < 40
 
 
-def test_whether_units_are_counted_anew_does_not_show_which_of_them_a_template_has_let_through(home):
-    counts = {home.start(rows=ALIKE | dict.fromkeys(list(ALIKE)[:first], ())).count() for first in range(8)}
-    assert len(counts) == 1
-    assert home.spent() == pytest.approx(COUNT_SHARE * cost_of(8.0))
+def test_each_start_before_the_first_step_pays_for_a_new_count_and_a_repeated_question_for_none(home):
+    counts = [[home.start(rows=ALIKE).count(), home.count()] for _ in range(8)]
+    assert all(first == again for first, again in counts)
+    assert len({first for first, _ in counts}) > 4
+    assert home.spent() == pytest.approx(8 * COUNT_SHARE * cost_of(8.0), rel=0.05)
 
 
 @pytest.mark.parametrize(("epsilon", "advice"), [(8.0, "--privacy.epsilon 12.3"), (400.0, "next to nothing")])

@@ -212,6 +212,7 @@ def _chosen(file: OpenFile, whole: dict[str, Any], keys: Container[str], rows: S
         if name not in keys:
             file.unread[name] += len(value) if isinstance(value, list | dict) else 1
             file.outside[name] += 1
+            file.around[name] = value
     return rows
 
 

@@ -113,6 +113,7 @@ class OpenFile:
         self.has_free_header = False  # see `Reading`
         self.split_columns = SplitColumns()
         self.rows: list[FileRow] = []  # all of them, but only at a protected site
+        self.around: dict[str, object] = {}  # the other keys of the JSON object whose list holds all rows
         self.outside: Counter[str] = Counter()  # hidden columns, and other values that no row has -> their number
 
     def adapted(self, layout: Layout | Turns) -> Layout | Turns:

@@ -181,7 +181,9 @@ def _of_table(
             continue
         where = f"{file.name}: {rows[0].place}"
         values = [row.value for row in rows if isinstance(row.value, dict)]
-        person = person_of(values, config.person_column, where, spellings) if config.person_column else ""
+        person = (
+            person_of([*values, file.around], config.person_column, where, spellings) if config.person_column else ""
+        )
         unit = person or len(entries)
         if any(row.origin and units.setdefault(row.origin, unit) != unit for row in rows):
             raise UnreadableTextError(

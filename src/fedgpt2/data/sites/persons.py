@@ -2,6 +2,7 @@
 
 import json
 import re
+import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 
 from fedgpt2.data.formats.record_values import Record, as_text, is_missing, parsed
@@ -23,9 +24,10 @@ def person_of(rows: Sequence[Record], column: str, where: str, spellings: dict[s
     if len(found) == 1:
         spelt = found.pop()
         person = re.sub(r"^0*(\d+)$", r"\1", spelt.casefold())
-        if (first := spellings.setdefault(person, spelt)) != spelt:
+        look = "".join(each for each in unicodedata.normalize("NFKC", person) if unicodedata.category(each) != "Cf")
+        if (first := spellings.setdefault(look, spelt)) != spelt:
             raise CorpusError(
-                f"{where} has the id {escaped(spelt[:40])}, and another record has {escaped(first[:40])}; spell both "
+                f"{where} has the id {spelt[:40]!a}, and another record has {first[:40]!a}; spell both "
                 "alike if they are one person, and otherwise let them differ in more than letter case or leading zeros"
             )
         return person

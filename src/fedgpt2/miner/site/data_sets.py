@@ -10,7 +10,7 @@ import os
 import sqlite3
 import tempfile
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from itertools import count
 from pathlib import Path, PurePath
@@ -32,7 +32,7 @@ from fedgpt2.terminal import shell_command, shell_flags
 from fedgpt2.training.privacy.account import TABLES, spent_by
 from fedgpt2.training.privacy.accounting import cost_of, epsilon_of
 
-_BY = " by "  # between `PERSON` and the column, in the unit of a set
+BY = " by "  # between `PERSON` and the column, in the unit of a set
 _LITTLE = 0.1  # of a run's cost
 _TABLES = (
     *TABLES,
@@ -120,7 +120,7 @@ def known_person(account: Database, own: DataSource, privacy: Privacy) -> str:
     """Return the `--data.person` with which the set of these files has spent something; empty if it has not."""
     name = privacy.name or _name_at(account, own)
     units = account.rows("SELECT unit FROM data_sets WHERE name = ? AND cost > 0", name)
-    return "".join(unit.partition(_BY)[2] or NO_PERSON for (unit,) in units)
+    return "".join(unit.partition(BY)[2] or NO_PERSON for (unit,) in units)
 
 
 def settle(account: Database, own: DataSource, privacy: Privacy, records: OwnRecords, run: str = "") -> tuple[str, str]:
@@ -129,23 +129,36 @@ def settle(account: Database, own: DataSource, privacy: Privacy, records: OwnRec
     `run`: the name of an earlier release's run with which they go on.
     Also raises OverlapError, and UsageError for an unknown set, or one that has spent its budget by another unit.
     """
-    unit = f"{PERSON}{_BY}{own.person_column.strip().casefold()}" if records.noun == PERSON else records.noun
+    unit = f"{PERSON}{BY}{own.person_column.strip().casefold()}" if records.noun == PERSON else records.noun
     marks = marks_of(records.entries)
     with account.transaction() as db:
         name = privacy.name or _name_at(account, own) or _new_name(db, own)
         said = _verdicts(db, privacy)
         db.execute("INSERT OR IGNORE INTO data_sets (name, unit, budget) VALUES (?, ?, ?)", (name, unit, name))
         earlier = earlier_accounts.compare(account, records, run)
-        for other in {*privacy.same_as, *(earlier.same - {*said, *_apart(db, name)})}:
-            budget = "SELECT budget FROM data_sets WHERE name = ?"
-            db.execute(f"UPDATE data_sets SET budget = ({budget}) WHERE budget = ({budget})", (name, other))  # noqa: S608
-        _check_unit(db, own, name, unit, earlier.finer)
+        same = {*privacy.same_as, *(earlier.same - {*said, *_apart(db, name)})}
+        inherit(account, own, name, unit, same, earlier.finer)
 
         db.executemany("INSERT OR IGNORE INTO marks VALUES (?, ?)", ((mark, name) for mark in sorted(marks)))
         _check_overlaps(account, own, name, said, earlier.possible)
         db.execute("UPDATE data_sets SET units = ? WHERE name = ?", (len(records.sealed().units), name))
         db.execute("INSERT OR REPLACE INTO files VALUES (?, ?)", (_place(own), name))
     return name, unit
+
+
+def inherit(
+    account: Database, own: DataSource, name: str, unit: str, same: Collection[str], finer: Collection[str] = ()
+) -> None:
+    """Give a set one budget with the `same` ones. Raises UsageError if one is unknown, or has spent by another unit.
+
+    `finer`: see `Comparison`.
+    """
+    with account.transaction() as db:
+        _check_known(db, "--privacy.same_as", same)
+        budget = "SELECT budget FROM data_sets WHERE name = ?"
+        for other in same:
+            db.execute(f"UPDATE data_sets SET budget = ({budget}) WHERE budget = ({budget})", (name, other))  # noqa: S608
+        _check_unit(db, own, name, unit, finer)
 
 
 def statement(account: Database, name: str, privacy: Privacy, *, in_run: bool = False) -> str:
@@ -185,6 +198,13 @@ def _new_name(db: sqlite3.Connection, own: DataSource) -> str:
     return next(name for number in count(1) if (name := f"{first}-{number}" if number > 1 else first) not in taken)
 
 
+def _check_known(db: sqlite3.Connection, flag: str, names: Collection[str]) -> None:
+    known = {name for (name,) in db.execute("SELECT name FROM data_sets")}
+    if unknown := sorted(set(names) - known):
+        listing = shell_command("fedgpt2 data budgets")
+        raise UsageError(f"{flag} {unknown[0]}: there is no such data set; to list them, enter: {listing}")
+
+
 def _verdicts(db: sqlite3.Connection, privacy: Privacy) -> dict[str, int]:
     """Return the sets of `apart_from`, each with the overlap that it names, or 0. Raises UsageError."""
     known = {name for (name,) in db.execute("SELECT name FROM data_sets")}
@@ -192,20 +212,14 @@ def _verdicts(db: sqlite3.Connection, privacy: Privacy) -> dict[str, int]:
     for value in privacy.apart_from:
         name, _, size = value.rpartition(":")
         apart |= {name: int(size)} if value not in known and size.isdecimal() else {value: 0}
-    for flag, names in (("--privacy.same_as", privacy.same_as), ("--privacy.apart_from", apart)):
-        if unknown := [name for name in names if name not in known]:
-            listing = shell_command("fedgpt2 data budgets")
-            raise UsageError(f"{flag} {unknown[0]}: there is no such data set; to list them, enter: {listing}")
+    _check_known(db, "--privacy.apart_from", apart)
     if both := sorted(apart.keys() & privacy.same_as):
         raise UsageError(f"--privacy.same_as and --privacy.apart_from both name {both[0]}; leave one out")
     return apart
 
 
-def _check_unit(db: sqlite3.Connection, own: DataSource, name: str, unit: str, finer: set[str]) -> None:
-    """Give all sets with the same data this unit. Raises UsageError if one has spent by another, which says nothing.
-
-    `finer`: see `Comparison`.
-    """
+def _check_unit(db: sqlite3.Connection, own: DataSource, name: str, unit: str, finer: Collection[str]) -> None:
+    """Give all sets with the same data this unit. Raises UsageError if one has spent by another, which says nothing."""
     query = (
         "SELECT b.name, b.unit, b.cost + b.earlier_cost FROM data_sets a JOIN data_sets b USING (budget) "
         "WHERE a.name = ?"
@@ -215,7 +229,7 @@ def _check_unit(db: sqlite3.Connection, own: DataSource, name: str, unit: str, f
         if not cost:  # a site that has sealed it by its former unit can then pay nothing
             db.execute("UPDATE data_sets SET unit = ? WHERE name = ?", (unit, other))
         elif had not in (unit, as_earlier) or other in finer:
-            noun, _, column = had.partition(_BY)
+            noun, _, column = had.partition(BY)
             flag = {"--data.person": column or "COLUMN"} if noun == PERSON else {"--data.record": noun}
             before = f", with {shell_flags(flag)}" if noun in (PERSON, "line", "paragraph") else ""
             before += ", after giving that column its former name" * bool(column and unit.startswith(PERSON))
@@ -251,7 +265,7 @@ def _check_overlaps(
     for other in data_sets(account):
         size = shared.get(other.name, -1)
         if name not in (other.name, *other.same_as) and size > apart.get(other.name, -1):
-            units = many(other.units, other.unit.partition(_BY)[0])
+            units = many(other.units, other.unit.partition(BY)[0])
             about = f"data set {other.name} ({units}; it has spent ε = {other.epsilon:.1f})"
             finding = f"overlaps the earlier {about}" if size else f"may be the {about} of an earlier release"
             overlaps.append(Overlap(other.name, finding, f"{other.name}:{size}" if other.name in apart else other.name))

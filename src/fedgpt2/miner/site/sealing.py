@@ -19,7 +19,7 @@ from fedgpt2.data.sites.sealed_file import read_sealed, write_sealed
 from fedgpt2.data.sites.sealed_set import SealedSet
 from fedgpt2.errors import CorpusError, Reason, Refused, SetupError, UsageError
 from fedgpt2.miner.site import earlier_accounts
-from fedgpt2.miner.site.data_sets import known_person, open_account, settle, statement
+from fedgpt2.miner.site.data_sets import BY, inherit, known_person, open_account, settle, statement
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import Schedule
 from fedgpt2.system.storage.database import Database
@@ -111,6 +111,8 @@ class Sealing:
             self._run = next((run for run in self._begun if self._steps_left(run)), "")
             if not self._run:
                 raise
+        if self._run in self._begun:
+            self._check_flags(self._begun[self._run])
         if self._new and folder and not is_trial:
             write_sealed(folder / _SEALED, self._new.sealed)
         _ = [each.sealed.digest for each in (self._new, *self._begun.values()) if each]  # now, since that takes time
@@ -128,10 +130,15 @@ class Sealing:
         `terms`: a digest of all that must not change once a step has been answered. `epsilon`: that of the terms.
         """
         name = f"{run[:8]}-{blake3.blake3(run.encode()).hexdigest(16)}"
-        found = self._begun.get(name) or self._new
+        # A run that has begun never meets the present files, or its refusal would show whether they have changed.
+        has_begun = self._steps_left(name) >= 0
+        if name in self._begun and name != self._run:
+            self._check_flags(self._begun[name])
+        found = self._begun.get(name) or (None if has_begun else self._new)
         if found is None or self._folder is None:
             detail = "this site's run has ended, or its sealed set is gone, so it answers that run no more"
-            raise self._fault or Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.RECORD_LOST)
+            lost = Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.RECORD_LOST)
+            raise lost if has_begun else self._fault or lost
         place = self._folder / _ANSWERS / name
         record = RunRecord.open(self._account, cost_of(self._privacy.limit), place, terms, found.entry)
         if record["schedule"] and record["step_cost"] is None:  # earlier releases did not store it
@@ -170,6 +177,22 @@ class Sealing:
             run,
         )
         return next((msgspec.json.decode(schedule, type=Schedule).steps - done for schedule, done in found), -1)
+
+    def _check_flags(self, own: OwnSet) -> None:
+        """Raise UsageError unless the flags hold for a run that has begun with this set, and apply `same_as`."""
+        files = self._own
+        noun, _, column = own.unit.partition(BY)
+        if column and not files.person:
+            raise UnitAsBeforeError(files.source, column)
+        begun = {"--data.person": column, "--data.record": noun * (noun in ("line", "paragraph"))}
+        typed = {"--data.person": files.person_column.strip().casefold(), "--data.record": files.record}
+        if typed != begun or self._privacy.name not in ("", own.name):
+            flags = shell_flags({flag: value or None for flag, value in (begun | {"--privacy.name": own.name}).items()})
+            raise UsageError(
+                f"this run has begun with the data set {own.name}, and protects each {own.unit}, which cannot change; "
+                f"go on with only {flags}, or leave the run"
+            )
+        inherit(self._account, files, own.name, own.unit, self._privacy.same_as)
 
     def _open(self, place: Path) -> None:
         query = "SELECT data_set, unit, sealed FROM site_runs WHERE run = ?"

@@ -25,7 +25,7 @@ TABLES = (
     "CREATE TABLE IF NOT EXISTS data_sets (name TEXT PRIMARY KEY, unit TEXT, budget TEXT, units INTEGER, "
     "cost REAL NOT NULL DEFAULT 0, earlier_cost REAL NOT NULL DEFAULT 0)",
     "CREATE TABLE IF NOT EXISTS site_runs (run TEXT PRIMARY KEY, terms TEXT, key BLOB, data_set TEXT, unit TEXT, "
-    "sealed TEXT, counted TEXT, count BLOB, schedule BLOB, sizes BLOB, weight REAL, step_cost REAL, first_loss REAL, "
+    "sealed TEXT, count BLOB, schedule BLOB, sizes BLOB, weight REAL, step_cost REAL, first_loss REAL, "
     "taken REAL DEFAULT 0, paid REAL DEFAULT 0, misses INTEGER DEFAULT 0, reading_misses INTEGER DEFAULT 0)",
     "CREATE TABLE IF NOT EXISTS steps (run TEXT, step INTEGER, digest TEXT, PRIMARY KEY (run, step)) WITHOUT ROWID",
 )
@@ -49,7 +49,7 @@ class RunRecord:
 
     @classmethod
     def open(cls, account: Database, limit: float, folder: Path, terms: str, data: tuple[str, str, str]) -> "RunRecord":
-        """Return the record of a run, or begin one with a fresh key. Once it has a schedule, nothing may change.
+        """Return the record of a run that has a schedule, and in which nothing may change; or else a fresh one.
 
         `terms`: their digest. `data`: the name of the data set, its unit, and the digest of its sealed units.
         """
@@ -60,13 +60,13 @@ class RunRecord:
                 raise _lost(f"the account no longer knows what your data has spent; restore it, or, {again}")
             query = "SELECT key, schedule, terms, data_set, unit, sealed FROM site_runs WHERE run = ?"
             key, schedule, *stored = db.execute(query, (folder.name,)).fetchone() or (b"", None)
-            if stored != [terms, *data]:
-                if schedule:
-                    raise _other_terms() if stored[0] != terms else _lost("the run has begun with other units")
+            if not schedule:  # even for the same units, or a repeated count would show that none has changed
                 key = secrets.token_bytes(32)
                 db.execute("INSERT OR IGNORE INTO site_runs (run) VALUES (?)", (folder.name,))
                 entry = "UPDATE site_runs SET (terms, key, data_set, unit, sealed, count) = (?, ?, ?, ?, ?, NULL)"
                 db.execute(f"{entry} WHERE run = ?", (terms, key, *data, folder.name))
+            elif stored != [terms, *data]:
+                raise _other_terms() if stored[0] != terms else _lost("the run has begun with other units")
         with disk_errors(folder):  # only now, so that no kill leaves a folder without its entry
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             fsync_folder(folder.parent)
@@ -86,15 +86,12 @@ class RunRecord:
                 db.execute(f"UPDATE site_runs SET {column} = ? WHERE key = ?", (value, self.key))  # noqa: S608
 
     def count(self, cost: float, share: float, make: Callable[[float], bytes]) -> bytes:
-        """Return the stored count, or else pay this `share` of a run's `cost` for the one that `make(weight)` returns.
-
-        Until the run has begun, it is made anew if another run has spent some of the budget, or the limit has changed.
-        """
+        """Return the stored count, or else pay this `share` of a run's `cost` for that of `make(weight)`."""
         with self.account.transaction():
-            if not self["count"] or not (self["schedule"] or self["counted"] == f"{self.limit} {self._spent()}"):
+            if not self["count"]:
                 weight = self._affordable(cost, cost)
                 self._charge(weight**2 * share * cost)
-                self.store(count=make(weight), counted=f"{self.limit} {self._spent()}")
+                self.store(count=make(weight))
             return bytes(self["count"])
 
     def begin(
@@ -115,9 +112,8 @@ class RunRecord:
     def pay(self, share: float) -> None:
         """Let the data set have paid this `share` of the cost of all steps."""
         with self.account.transaction():
-            if share > self["paid"]:
-                self._charge(self["weight"] ** 2 * (share - self["paid"]) * self["step_cost"])
-                self.store(paid=share)
+            self._charge(self["weight"] ** 2 * max(0.0, share - self["paid"]) * self["step_cost"])
+            self.store(paid=max(share, self["paid"]))
 
     def answer(self, step: int) -> bytes | None:
         """Return the stored answer of a step; None if it is still to be computed."""
@@ -163,7 +159,7 @@ class RunRecord:
         return min(1.0, math.sqrt(max(0.0, left) / cost))
 
     def _charge(self, cost: float) -> None:
-        if cost and self._spent() + cost > self.limit * (1 + _ROUNDING):
+        if self["schedule"] and self._spent() + cost > self.limit * (1 + _ROUNDING):
             rest = self["weight"] ** 2 * (1 - self["paid"]) * self["step_cost"]
             needed = f"--privacy.epsilon {math.ceil(round(10 * epsilon_of(self._spent() + rest), 3)) / 10:g}"
             detail = f"{self['data_set']} has too little budget left for this run; start again with {needed}"
