@@ -136,7 +136,7 @@ def test_a_run_ends_with_the_epochs_that_verify_counts_and_show_reads_its_record
     ("words", "code", "said"),
     [
         (["data"], 2, ""),
-        (["data", "look"], 2, "unknown command look; one of verify, prefetch, show"),
+        (["data", "look"], 2, "unknown command look; one of verify, budgets, prefetch, show"),
         (["data", "prefetc"], 2, "did you mean prefetch?"),
         (["data", "show"], 2, "give two whole numbers"),
         (["data", "show", "3", "-1"], 2, "give two whole numbers"),

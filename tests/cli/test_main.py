@@ -80,7 +80,7 @@ def test_every_failure_is_one_line_and_a_code(
     [
         (["mine"], "fedgpt2: unknown command mine; did you mean miner?"),
         (["--foo"], "fedgpt2: unknown flag --foo"),
-        (["data", "nothing"], "fedgpt2 data: unknown command nothing; one of verify, prefetch, show"),
+        (["data", "nothing"], "fedgpt2 data: unknown command nothing; one of verify, budgets, prefetch, show"),
         (["miner", "--foo"], "fedgpt2 miner: unknown flag --foo"),
     ],
 )

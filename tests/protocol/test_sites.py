@@ -163,5 +163,5 @@ def test_a_listed_answer_is_found_in_any_case_and_has_single_spaces():
     assert terms.spellings == {Terms.folded(" top up"): "Top Up"}
 
 
-def test_a_size_that_names_no_unit_counts_rows():
-    assert (SIZE.unit, replace(SIZE, persons=True).unit) == ("row", "person")
+def test_a_size_that_names_no_unit_counts_records():
+    assert (SIZE.unit, replace(SIZE, persons=True).unit) == ("record", "person")

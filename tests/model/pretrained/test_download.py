@@ -147,8 +147,9 @@ async def test_a_stop_does_not_wait_for_the_hub_and_ends_the_download(hub, monke
     downloads = [thread for thread in set(threading.enumerate()) - before if "ThreadPoolExecutor" in thread.name]
     stopped.set()
     assert downloads
-    for thread in downloads:
-        thread.join(TIMEOUT)
+    async with asyncio.timeout(TIMEOUT):  # one that is only starting cannot be joined yet
+        while set(downloads) & set(threading.enumerate()):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
     assert not list((tmp_path / "cache").rglob("*.safetensors"))
 
 

@@ -72,7 +72,7 @@ class ScriptedClient:
         self._step("put")
         self.bytes_sent += blob.ref.length - have
 
-    async def wait(self, work_id, seconds):
+    async def wait(self, work_id, seconds, silence):
         self._step("wait")
         answer = self.first.pop(0) if self.first else self.envelope
         return WorkStatus(state="done" if answer else "pending", answer=answer)

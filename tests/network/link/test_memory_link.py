@@ -96,7 +96,7 @@ class HttpClient:
     async def post_order(self, envelope):
         return Accepted(work_id=ISSUED.work_id, lacks=())
 
-    async def wait(self, work, seconds):
+    async def wait(self, work, seconds, silence):
         return WorkStatus(state="done", answer=decode(self.envelope, Envelope))
 
     async def get_blob(self, incoming):

@@ -25,7 +25,7 @@ from jaxtyping import Float, Float64
 from torch import Tensor
 
 from fedgpt2.data.packing.examples import Example, padded
-from fedgpt2.errors import Refused
+from fedgpt2.errors import SetupError
 from fedgpt2.model.device.failures import check_alive, first_line
 from fedgpt2.model.device.memory import release_after
 from fedgpt2.model.network import Network
@@ -41,6 +41,10 @@ _MARGIN = 1 - 1e-4  # for the rounding of a row's norm in fp32
 _MAX_NORM = 1e18  # a longer gradient counts as an overflow, because its scale would lose digits in fp32
 _HELD_VALUES = 1 << 27  # of the units with several rows, whose sums are held until they are whole
 _HELD_UNITS = 256
+_FAULTS = (
+    *(ArithmeticError, AssertionError, AttributeError, LookupError, MemoryError, NameError, OSError, RuntimeError),
+    *(SetupError, StopIteration, TypeError, ValueError),
+)
 _LOGGER = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -170,9 +174,7 @@ def failing(work: Callable[[Sequence[T]], object], items: Sequence[T], device: t
     """
     try:
         work(items)
-    except Refused:
-        raise
-    except Exception as error:
+    except _FAULTS as error:
         check_alive(device)
         release_after(error, device)
         cause = f"{type(error).__name__}: {first_line(error)}"
