@@ -15,6 +15,7 @@ from safetensors.torch import load_file
 from tests.model.families.models import save_model
 from tests.model.pretrained.bases.hub import serving
 from tests.support.documents import ROOT, Block, blocks
+from tests.support.sites import code_in
 
 import fedgpt2
 from fedgpt2.data.embedded_corpus import SampleSource
@@ -60,7 +61,8 @@ class Machines:
             self.stop()
             printed = self._start(text, machine)
             if link := re.search(r"fedgpt2://\S+", printed):
-                self._words["LINK"] = link[0]
+                code = code_in(printed)  # in place of a site's answer at the terminal
+                self._words["LINK"] = link[0] + f" --terms.code {code}" * bool(code)
         elif "also" in how:
             printed = self._start(text, machine)
         elif "beside" in how:

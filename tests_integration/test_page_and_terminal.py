@@ -10,6 +10,7 @@ from pathlib import Path
 from playwright.sync_api import expect
 from tests.federation.program import wait_until
 from tests.reporting.observe.test_screens import shown, terminal
+from tests.support.sites import code_in
 from tests.support.waiting import TIMEOUT
 
 import fedgpt2
@@ -102,7 +103,8 @@ def test_page_and_terminal_agree_on_every_status(browser, request, tmp_path):
     def joined(host):
         own = {"own": str(text), "cache": str(tmp_path / "cache")}
         where = {"run": {"dir": str(tmp_path / "site")}, "wallet": {"path": str(tmp_path / "wallets")}}
-        return fedgpt2.start_miner(validator=host.link.result(), data=own, privacy=OFF, name="Ada", **where)
+        link, terms = host.link.result(), {"code": code_in("\n".join(host.lines))}
+        return fedgpt2.start_miner(validator=link, terms=terms, data=own, privacy=OFF, name="Ada", **where)
 
     def reopened(host, name):
         (port,) = free_ports(1)

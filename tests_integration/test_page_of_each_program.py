@@ -8,6 +8,7 @@ import pytest
 from playwright.sync_api import expect
 from tests.federation.program import wait_until
 from tests.federation.test_sites_keep_their_data import write_base
+from tests.support.sites import code_in
 
 from fedgpt2.system.free_ports import free_ports
 from tests_integration.screens import SMALL, Desk, check_phone, link_of, tile
@@ -51,7 +52,8 @@ def test_an_open_page_forgets_its_run_for_a_protected_one_whose_host_sees_its_ow
     expect(page.locator(".uplot")).to_have_count(0)
     assert "--privacy.epsilon" not in link_of(host)
 
-    desk.start("depot", *link_of(host)[:2], *own, "--data.own", "depot.csv", "--name", "depot")
+    agreed = ("--terms.code", code_in(host.out))
+    desk.start("depot", *link_of(host)[:2], *own, *agreed, "--data.own", "depot.csv", "--name", "depot")
     host.ended()
     last = re.search(r"and is (\S+) now", host.out)[1]
     stored = desk.dashboard("second")
