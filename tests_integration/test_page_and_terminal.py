@@ -64,6 +64,9 @@ class Host(Lines):
     def invited(self, invitation):
         self.link.set_result(invitation.link)
 
+    def invitation(self):
+        return {"validator": self.link.result(), "terms": {"code": code_in("\n".join(self.lines))}}
+
     def begin(self):
         self._soon(self._begin.set)
 
@@ -103,8 +106,7 @@ def test_page_and_terminal_agree_on_every_status(browser, request, tmp_path):
     def joined(host):
         own = {"own": str(text), "cache": str(tmp_path / "cache")}
         where = {"run": {"dir": str(tmp_path / "site")}, "wallet": {"path": str(tmp_path / "wallets")}}
-        link, terms = host.link.result(), {"code": code_in("\n".join(host.lines))}
-        return fedgpt2.start_miner(validator=link, terms=terms, data=own, privacy=OFF, name="Ada", **where)
+        return fedgpt2.start_miner(**host.invitation(), data=own, privacy=OFF, name="Ada", **where)
 
     def reopened(host, name):
         (port,) = free_ports(1)

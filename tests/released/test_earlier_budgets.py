@@ -132,6 +132,15 @@ def test_what_was_spent_for_smaller_units_is_not_inherited(finished):
     assert "gives no ε" in refusal("families.jsonl", *flags, "--privacy.apart_from", by_unit["row"])
 
 
+@pytest.mark.parametrize("name", ["protected"], indirect=True)
+def test_no_single_row_decides_what_a_set_has_spent(finished):
+    before = spent()
+    with closing(sqlite3.connect(account_file())) as db, db:
+        db.execute("UPDATE spent SET cost = 4 * cost WHERE row IN (SELECT min(row) FROM weights GROUP BY run)")
+    assert spent() == before
+    assert "gives no ε" in refusal(*FILES[finished][0])
+
+
 def test_one_stock_conversation_makes_nobody_inherit(finished):
     claimed(finished)
     stock = json.loads(Path(FILES[finished][0][0]).read_text().splitlines()[0])

@@ -22,6 +22,11 @@ def not_given(*keys: str) -> Condition:
     return Condition(lambda config: all(is_open(config, key) for key in keys))
 
 
+def is_only_site(config: ValidatorConfig) -> bool:
+    """Whether the host is the one site of its run."""
+    return config.data.sites == 1 and bool(config.axons.own)
+
+
 def is_protected(config: RunConfig) -> bool:
     """Whether the run has sites that protect their rows by differential privacy."""
     return isinstance(config, ValidatorConfig) and bool(config.data.sites) and config.privacy.is_on

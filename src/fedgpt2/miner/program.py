@@ -319,7 +319,7 @@ async def serve(
     screen = screen or MinerScreen(say)
     metrics = MinerMetrics()
     with selection.device_errors(context.trainer.device):
-        memory = await off_loop(device_memory.usable_memory, context.trainer.device)
+        memory = await off_loop(_announced_memory, context)
     for_bases = max(0, memory - device_memory.INTERPRETER_BYTES) if context.trainer.device.type == "cpu" else memory
     miner = Miner(
         context,
@@ -383,6 +383,13 @@ async def serve(
         await off_loop(context.corpus.close)
     screen.stopped()
     return 0
+
+
+def _announced_memory(context: MinerContext) -> int:
+    """Return the bytes of the miner's device. What is free of the host's would show how much a site's data takes."""
+    device = context.trainer.device
+    is_hidden = context.site and not device_memory.has_own_memory(device)
+    return device_memory.total_memory(device) if is_hidden else device_memory.usable_memory(device)
 
 
 def _news_reader(config: MinerConfig, miner: Miner, stop: Stop, screen: MinerScreen) -> NewsReader:

@@ -150,6 +150,27 @@ def test_a_sheet_is_left_out_only_by_its_name(tmp_path, read):
     assert len(read(path, sheet="Data").entries) == 1
 
 
+def test_a_sheet_that_one_more_would_leave_out_needs_its_flag(tmp_path, read):
+    book_of(Notes=[["text"], [NOTE]]).save(path := tmp_path / "a.xlsx")
+    with pytest.raises(CorpusError, match=r"--data\.sheet Notes"):
+        read(path)
+    assert len(read(path, sheet="Notes").entries) == 1
+
+
+def test_no_record_replaces_another_by_its_key(tmp_path, read):
+    with pytest.raises(CorpusError, match="key twice"):
+        read(save(tmp_path / "a.json", '{"0": {"text": "One."}, "1": {"text": "Two."}, "0": {"text": "Three."}}'))
+
+
+def test_no_file_decides_which_folder_is_held_out(tmp_path, read, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("notes/a.txt", "notes/val/b.txt", "val/c.txt"):
+        save(tmp_path / name, f"The note {name}.")
+    with pytest.raises(UsageError, match="whole path"):
+        read("notes", held_out="val")
+    assert sum(entry.is_held_out for entry in read("notes", held_out=str(tmp_path / "notes" / "val")).entries) == 1
+
+
 def test_no_sheet_decides_the_side_of_another(tmp_path, read):
     book = openpyxl.Workbook()
     book.active.title = "test"

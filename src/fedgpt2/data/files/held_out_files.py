@@ -33,10 +33,17 @@ def separate_splits(listing: Listing, config: DataSource) -> list[Split]:
     Raises UsageError unless the flag, the card or its own name tells the side of each file and sheet.
     """
     splits = splits_in(listing, config)
-    is_one_file = os.path.isfile(os.path.expanduser(config.source.removeprefix("text:").removeprefix("parquet:")))
+    source = os.path.expanduser(config.source.removeprefix("text:").removeprefix("parquet:"))
+    is_one_file = os.path.isfile(source)
+    named = os.path.expanduser(config.held_out)
+    is_inside = named not in ("", NO_FILES, OFF) and any(matches(file.path, named) for file in listing.files)
+    if is_inside and not listing.validation and os.path.exists(named) and not os.path.isabs(named):
+        places = {os.path.realpath(each) for each in (named, os.path.join(source, named))}
+        if len(places) > 1 and os.path.isdir(source):
+            raise UsageError(f"--data.held_out {named}: is both inside {source} and beside it; give its whole path")
     for file, split in zip(listing.files, splits, strict=True):
         if config.held_out:
-            is_named = config.held_out not in (NO_FILES, OFF) and matches(file.path, config.held_out)
+            is_named = is_inside and matches(file.path, config.held_out)
             is_held_out = split is not Split.TRAIN or (is_named and not listing.validation)
         else:
             by_card = listing.splits.get(file.path)

@@ -22,11 +22,23 @@ _DECODER = json.JSONDecoder(strict=False)
 _BATCH_CHARACTERS = 1 << 20
 
 
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return an object. Raises ValueError if it has a key twice, since one record could then replace another."""
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        raise ValueError("an object has a key twice")
+    return found
+
+
+_PROTECTED_DECODER = json.JSONDecoder(strict=False, object_pairs_hook=_without_repeats)
+
+
 class _Values:
     """Parses the values of a file one at a time, so that only one is in memory."""
 
     def __init__(self, file: OpenFile) -> None:
         self.read = 0  # characters of all values
+        self._decoder = _PROTECTED_DECODER if file.rules.rows_apart else _DECODER
         self._name, self._parts = file.name, file.text()
         self._text, self._place, self._line = "", 0, 1  # `_line`: the number of the line in which `_text` begins
         self.first_line = 1  # of the last value
@@ -55,7 +67,7 @@ class _Values:
         self.first_line = self._counted_line
         while True:
             try:
-                value, end = _DECODER.raw_decode(self._text, self._place)
+                value, end = self._decoder.raw_decode(self._text, self._place)
             except json.JSONDecodeError as error:
                 cut = error.msg.startswith("Unterminated") or error.pos > len(self._text) - len("-Infinity")
                 if cut and self._more():

@@ -120,6 +120,13 @@ def choose(
         # A sheet whose rows are all hidden is read only to count them.
         has_values = [name for name in read if name in tables or next(_content(file, sheets[name].grid)[0], None)]
         read = [name for name in has_values if name not in reasons]
+    if file.rules.rows_apart and (
+        notes := [name for name in read if name not in named and _DESCRIBING.fullmatch(name)]
+    ):
+        raise UnreadableTextError(  # beside one more sheet, it might be left out
+            f"{file.name}: a protected site does not guess whether the sheet {notes[0]} has records; name those that "
+            f"do, as with {shell_flags({'--data.sheet': ','.join(read)})}"
+        )
     chosen = [ChosenSheet(name, sheets[name].grid, tuple(other for other in read if other != name)) for name in read]
     return chosen, [f"sheet {name} of {file.path} ({reason})" for name, reason in reasons.items()]
 

@@ -234,9 +234,9 @@ def _check_unit(db: sqlite3.Connection, own: DataSource, name: str, unit: str, f
             before = f", with {shell_flags(flag)}" if noun in (PERSON, "line", "paragraph") else ""
             before += ", after giving that column its former name" * bool(column and unit.startswith(PERSON))
             anew = shell_flags({"--privacy.name": _new_name(db, own), "--privacy.apart_from": other})
-            former = "of its smaller units" if had == as_earlier else had
+            former = "smaller units, or more for one than for the rest" if had == as_earlier else f"each {had}"
             raise UsageError(
-                f"{own.source}: the data set {other} has spent for each {former}, which gives no ε for each {unit}; "
+                f"{own.source}: the data set {other} has spent for {former}, which gives no ε for each {unit}; "
                 f"read it as before{before}, or begin a budget that ignores those runs with {anew}"
             )
 

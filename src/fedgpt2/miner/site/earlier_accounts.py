@@ -1,19 +1,17 @@
 """Carry over what releases 0.8 and 0.9 have written to the account (formats 1 and 2). Blocking.
 
 They kept a budget for each *row*: a conversation with all others of its question, or a piece of a text. Each of their
-runs becomes a data set, which has spent as much as its dearest record. Their tables stay, but take no further
+runs becomes a data set, which has spent what its rows have. Their tables stay, but take no further
 payment, since such a release cannot see what this one spends. They have only hashes, and a row that is now
 read otherwise has other ones.
 """
 
+import heapq
 import json
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import replace
 from functools import cache
-from itertools import groupby
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 import blake3
@@ -33,6 +31,7 @@ from fedgpt2.training.privacy.sizes import Sizes, cells_of
 ROW = "row"  # the unit of such a set, unless it had persons
 STEP_SHARE = 0.99  # of the cost of such a run
 _FIRST = "0.8.0"  # in format 2, the run of the entries of format 1
+_ROUNDING = 1e-9
 _PIECE_BYTES = 1000  # the most of a row of plain text
 _CLOSING = (
     "CREATE TABLE IF NOT EXISTS spent (row BLOB PRIMARY KEY, cost REAL NOT NULL) WITHOUT ROWID",
@@ -47,7 +46,7 @@ class Comparison(NamedTuple):
 
     same: set[str]  # it has most of their rows, or they have most of its units
     possible: dict[str, int]  # all that cannot be ruled out, each with the number of shared rows
-    finer: set[str]  # that have had one of its units as several
+    finer: set[str]  # that may have had one of its units as several, or have charged one more than all others
 
 
 def carry_over(account: Database) -> None:
@@ -60,7 +59,7 @@ def carry_over(account: Database) -> None:
     if not account.has_table("runs"):
         return
     counts = {_name(run): count for run, count in account.rows("SELECT run, count FROM runs WHERE count IS NOT NULL")}
-    costs, units = _costs(account), Counter(name for name, _ in _entries(account))
+    (costs, _), units = _costs(account), Counter(name for name, _ in _entries(account))
     for name, cost in costs.items():
         unit = PERSON if name in counts and json.loads(counts[name]).get("persons") else ROW
         entry = name, unit, name, units[name], cost
@@ -79,21 +78,25 @@ def compare(account: Database, records: OwnRecords, run: str = "") -> Comparison
     """
     sets = dict(account.rows("SELECT name, units FROM data_sets WHERE earlier_cost > 0"))
     found = _matches(account, records.entries) if sets else []
-    units = len({unit for unit, _, _ in found})
+    dear = _costs(account)[1] if sets else set()
+    units = len({each.unit for each in found})
+    # They cut plain text at any line break, and at the latest after so many bytes.
+    has_pieces = records.noun == "paragraph" or (
+        records.noun != PERSON and any(_is_long(each.record) for each in found)
+    )
     comparison = Comparison(set(), {}, set())
     for name, size in sets.items():
+        own = [each for each in found if name in each.entries]
         common: dict[object, set[bytes]] = {}  # by unit, the entries that have had all its records which are found
-        for unit, _, entries in found:
-            if name in entries:
-                common[unit] = common.get(unit, entries[name]) & entries[name]
-        shared = min(len(common), len({record.digest for _, record, entries in found if name in entries}))
+        for each in own:
+            common[each.unit] = common.get(each.unit, each.entries[name]) & each.entries[name]
+        shared = min(len(common), len({each.record.digest for each in own}))
         if shared >= max(2, min(size, units) / 2):
             comparison.same.add(name)
         if shared or not (run and name.startswith(_name(run[:9]))):
             comparison.possible[name] = shared
-        # Only the cost of a long record that is found covers all its pieces.
-        had_pieces = {name in entries for _, record, entries in found if _is_long(record)} == {False}
-        if not all(common.values()) or (had_pieces and records.noun != PERSON):
+        had_messages = records.noun == "conversation" and not any(name in each.whole_in for each in own)
+        if has_pieces or had_messages or not all(common.values()) or any(each.entries[name] & dear for each in own):
             comparison.finer.add(name)
     return comparison
 
@@ -187,24 +190,36 @@ def _entries(account: Database) -> list[tuple[str, bytes]]:
     return _first_entries(account) + second
 
 
-def _costs(account: Database) -> dict[str, float]:
-    """Return what the dearest record of each set has spent. If it was k rows, their μ add up."""
-    spent = dict(account.rows("SELECT row, cost FROM spent"))
-    costs: defaultdict[str, float] = defaultdict(float)
+def _costs(account: Database) -> tuple[dict[str, float], set[bytes]]:
+    """Return what each set has spent, and the entries that have spent more.
+
+    The steps of a run, and each of its counts, have cost what their two dearest entries have. So no single row decides.
+    """
+    spent = dict(account.rows("SELECT row, cost FROM spent WHERE cost > 0"))
+    groups = defaultdict(list)
     for name, entry in _first_entries(account):
-        costs[name] = max(costs[name], spent[entry])
-    query = "SELECT run, key, entry, is_part FROM keys WHERE run != ? ORDER BY run, key"
-    for run, links in groupby(_rows(account, "keys", query, _FIRST), itemgetter(0)):
-        dearest = 0.0
-        for _, same_key in groupby(links, itemgetter(1)):
-            roots = [(math.sqrt(spent[entry]), is_part) for *_, entry, is_part in same_key]
-            dearest = max(dearest, max(roots)[0], math.fsum(root for root, is_part in roots if not is_part))
-        costs[_name(run)] += dearest**2
-    return {name: cost for name, cost in costs.items() if cost}
+        groups[name, _FIRST].append(entry)
+    for run, entry in _rows(account, "keys", "SELECT DISTINCT run, entry FROM keys WHERE run != ?", _FIRST):
+        groups[_name(run), run] += [entry] * (entry in spent)
+    costs: defaultdict[str, float] = defaultdict(float)
+    dear = set()
+    for (name, _), entries in groups.items():
+        cost = min(heapq.nlargest(2, (spent[entry] for entry in entries)), default=0.0)
+        costs[name] += cost
+        dear |= {entry for entry in entries if spent[entry] > cost * (1 + _ROUNDING)}
+    return {name: cost for name, cost in costs.items() if cost}, dear
 
 
-def _matches(account: Database, entries: Iterable[Entry]) -> list[tuple[object, Record, dict[str, set[bytes]]]]:
-    """Return each record of a file with its unit, and by set the entries that have had it."""
+class _Match(NamedTuple):
+    """A record of a file, with what the sets have had of it."""
+
+    unit: object
+    record: Record
+    entries: dict[str, set[bytes]]  # by set
+    whole_in: set[str]  # the sets that have had more of it than its questions
+
+
+def _matches(account: Database, entries: Iterable[Entry]) -> list[_Match]:
     first = {entry: name for name, entry in _first_entries(account)}
 
     @cache  # thousands of records may share a phrase
@@ -212,14 +227,15 @@ def _matches(account: Database, entries: Iterable[Entry]) -> list[tuple[object, 
         links = [(_FIRST, key), *_rows(account, "keys", "SELECT run, entry FROM keys WHERE key = ?", key)]
         return [(first.get(entry, "") if run == _FIRST else _name(run), entry) for run, entry in links]
 
-    found: list[tuple[object, Record, dict[str, set[bytes]]]] = []
-    for each in entries:
+    found = []
+    for each in entries:  # by text, and not by id, which made-up rows have too
+        digest, written = _keys(each.record)
         values = sorted(str(value) for row in each.rows for value in row.values() if not is_missing(value))
+        whole = [*links_of(digest), *links_of(_hash("record", values))]
         by_set = defaultdict(set)
-        for key in (*_keys(each.record), _hash("record", values)):  # not the id, which made-up rows have too
-            for name, entry in links_of(key):
-                by_set[name].add(entry)
-        found.append((each.person or each.record.digest, each.record, dict(by_set)))
+        for name, entry in (*whole, *links_of(written)):
+            by_set[name].add(entry)
+        found.append(_Match(each.person or each.record.digest, each.record, dict(by_set), {name for name, _ in whole}))
     return found
 
 

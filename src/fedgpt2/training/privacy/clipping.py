@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 import torch
 from jaxtyping import Float, Float64
+from msgspec import MsgspecError
 from torch import Tensor
 
 from fedgpt2.data.packing.examples import Example, padded
@@ -43,7 +44,7 @@ _HELD_VALUES = 1 << 27  # of the units with several rows, whose sums are held un
 _HELD_UNITS = 256
 _FAULTS = (
     *(ArithmeticError, AssertionError, AttributeError, LookupError, MemoryError, NameError, OSError, RuntimeError),
-    *(SetupError, StopIteration, TypeError, ValueError),
+    *(EOFError, ImportError, MsgspecError, SetupError, StopIteration, TypeError, ValueError),
 )
 _LOGGER = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from fedgpt2.config import DataSource, MinerConfig, ValidatorConfig
-from fedgpt2.config.conditions import is_protected
+from fedgpt2.config.conditions import is_only_site, is_protected
 from fedgpt2.config.data import OFF, MinerSource
 from fedgpt2.config.flags import changed_flags
 from fedgpt2.config.network import ReversePort
@@ -56,7 +56,7 @@ def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, rel
         invitations.private_text = is_private_text(data) and not data.sites
         invitations.has_sites = bool(data.sites)
         invitations.text_flags = [flag for flag in source if flag.partition("=")[0] not in _OF_MACHINE]
-        if not invitations.links and data.sites != 1:  # a run with one site has no seat, and opens no port
+        if not invitations.links and not is_only_site(config):  # which has no seat for others, and opens no port
             invitations.add(data.max_slots)
     return invitations
 

@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import replace
 
 from fedgpt2.config import ValidatorConfig, path_of
+from fedgpt2.config.conditions import is_only_site
 from fedgpt2.config.network import is_loopback
 from fedgpt2.errors import SetupError
 from fedgpt2.event_loop import off_loop
@@ -58,7 +59,7 @@ async def open_door(config: ValidatorConfig, signer: Signer, directory: RunDirec
     relay = await relay_for(setting, before, observer.announce, new_link)
     invitations = await off_loop(open_invitations, directory.path, config, signer.hotkey, relay)
     lines = [dead_links_line(before, invitations, invite)]
-    if config.data.sites != 1:
+    if not is_only_site(config):
         lines.append(invitation_line(invitations, invite))
     if invitations.usable() and directory.base and not (directory.base.repository or config.base.share):
         lines.append(_LOCAL_BASE)
