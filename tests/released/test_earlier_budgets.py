@@ -172,6 +172,7 @@ def test_a_run_whose_units_are_not_whole_records_is_refused_with_a_way_to_go_on_
 
     async def again(world):
         flags = FLAGS[name] | {"model.init": "weights", "data.sites": 1, "epochs": 1}
+        flags["privacy.apart_from"] = [other for other, each in budgets().items() if each["unit"] == "person"]
         await world.machine("again").train(flags).wait()
 
     play(again, ".", log=print)

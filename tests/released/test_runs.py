@@ -369,7 +369,9 @@ def test_a_protected_run_ends_with_the_noise_and_the_spent_budgets_of_its_releas
     play(make_tenth.finish_protected, ".", log=print)
 
     assert len(federation.rows(as_made)) == len(read("protected.resumed.jsonl"))
-    assert [each["epsilon"] for each in budgets().values()] == pytest.approx([make_tenth.EPSILON] * 2)
+    assert [each["epsilon"] for each in budgets().values()] == pytest.approx(
+        [make_tenth.EPSILON] * 4
+    )  # of runs and files
 
     # Another processor's rounding grows tenfold in each round, so only the first new gradient can be compared. But a
     # step without rows is nothing but noise, which is the same everywhere.
@@ -400,7 +402,8 @@ def test_a_protected_run_of_0_9_ends_and_each_site_pays_exactly_its_epsilon(fede
     assert len(rows) == len(then)
     assert answered < stored_in_account("SELECT run, step, digest FROM steps")
     spent = {each["unit"]: each["epsilon"] for each in budgets().values()}
-    assert spent == pytest.approx({"row": make_tenth.EPSILON, "person": make_tenth.EPSILON})
+    units = "row", "record", "person", f"person by {make_eleventh.PERSON}"
+    assert spent == pytest.approx(dict.fromkeys(units, make_tenth.EPSILON))
 
     # as above, only the repeated answer and the first new one are the same on every processor
     found, wanted = ([row["norm"] for row in each[done : done + 2]] for each in (rows, then))
