@@ -6,7 +6,7 @@ Nothing here sees a unit, so a wrong estimate costs time or a missed deadline, b
 import math
 import time
 from dataclasses import dataclass, field
-from statistics import NormalDist, fmean
+from statistics import NormalDist
 from typing import NamedTuple
 
 import numpy as np
@@ -20,12 +20,11 @@ from fedgpt2.training.privacy.sizes import EDGES, Sizes
 
 _CERTAIN = 4.5  # standard deviations above which a cell is no noise; a false one could multiply the deadline
 _LIKELY = 1.5  # the same for the neighbour of such a cell
-_SPREAD = 0.3  # of the logarithm of the rows' lengths
+_SPREAD = 0.2  # of the logarithm of the rows' lengths
 _MARGIN = 1.1  # for the errors of the estimate and of the machine's speed
 _FULLEST = 1.6  # times √n: about the most by which a step exceeds its mean of n units
 _FORWARD = 0.4  # the time for a unit's loss, as a share of that for its gradient
 _TRIALS = 2
-_STALLED = 1.3  # times the fastest trial, beyond which one does not count
 _LEAST_WEIGHT = 0.05  # below which the sizes are only noise
 _LEAST_SECONDS = 0.005  # in which the system may run something else
 _READING_SECONDS = 0.3, 0.001  # for any data set, and for each unit
@@ -72,8 +71,7 @@ class Pace:
             began = time.monotonic()
             self.clipper.sum(model, step, check)
             self._trials.append(time.monotonic() - began)
-        least = min(self._trials)
-        bare = fmean(trial for trial in self._trials if trial <= _STALLED * least)
+        bare = min(self._trials)  # the first may have set up kernels, and either may have stalled
         held_out = max(0.0, sizes.cells[-1]) / max(_LEAST_WEIGHT, sizes.weight) if has_loss else 0.0
         return _LEAST_SECONDS + bare * (_MARGIN + _FULLEST / math.sqrt(units) + _FORWARD * held_out / units)
 
