@@ -8,7 +8,8 @@ their rows. A run is named SET-SPLIT-WAY-SEED; `open` means without a length, an
 
 Each site is a network namespace with 100 Mbit/s down and 20 up, so this needs Linux and root. It has no route out, so
 `join` gets the base from the hub's cache, and allows it by FEDGPT2_BASE__ALLOW. All other settings are the defaults.
-The split `long` adds 16 rows to one site, which each join 20 messages.
+The split `long` adds 16 rows to one site, which each join 20 messages. The split `ten` has ten small sites, which
+share their noise in the run with `hostile1`.
 
 Flower runs its deployment runtime, with TLS and known sites; that needs `openssl` and `ssh-keygen`. It has our prompt
 format, adapters and epochs, in 20 rounds of FedAvg. It trains on all rows, whereas we hold a tenth out. Its recipe is
@@ -22,7 +23,8 @@ commands include those for its keys and certificate, but not the writing of its 
 
 The claims hold if, on the set `all`, the sites are at most two points below the pooled files, above a site alone, and,
 on the split `unlike`, not two points or more below Flower. With ε = 8, they must have 80 % right answers on `first`
-and 86 % on `second`, and be ahead of Flower by more than the error. The result is printed as JSON.
+and 86 % on `second`, and be ahead of Flower by more than the error. Ten sites that share their noise must have 84 %.
+The result is printed as JSON.
 """
 
 import argparse

@@ -26,11 +26,19 @@ Results = Mapping[str, Result]  # by the names of the runs
 
 
 def seeds_of(
-    results: Results, size: str, split: str, way: str, *, has_length: bool = True, epsilon: str = "off"
+    results: Results,
+    size: str,
+    split: str,
+    way: str,
+    *,
+    has_length: bool = True,
+    epsilon: str = "off",
+    hostile: int = 0,
 ) -> list[Result]:
     """Return the results of one contestant. A site alone never has a length."""
     wanted = (size, split, way, has_length and way != "alone", epsilon)
-    names = [run.name for run in RUNS if (run.size, run.split, run.way, run.has_length, run.epsilon) == wanted]
+    runs = (run for run in RUNS if run.hostile == hostile)
+    names = [run.name for run in runs if (run.size, run.split, run.way, run.has_length, run.epsilon) == wanted]
     return [results[name] for name in names if name in results]
 
 

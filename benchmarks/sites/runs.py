@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass
 
-from benchmarks.sites.splits import SITES
+from benchmarks.sites.splits import MANY_SITES, SITES
 
 EPOCHS = 3
 ROUNDS = 20  # of FedAvg
@@ -44,16 +44,18 @@ class Run:
 
     way: str  # pooled, alone, sites, flower, or a recipe of FedAvg, which is then tried in one process
     size: str  # all, small, or one of `splits.THIRDS`
-    split: str  # unlike, like, long, unequal or persons
+    split: str  # unlike, like, long, unequal, persons or ten
     seed: int = 1
     has_length: bool = True  # or it trains until its early stop
     epsilon: str = "off"  # of sites; a protected run has the default length
+    hostile: int = 0  # members of a protected run whose sites share their noise; 0 if they do not
 
     @property
     def name(self) -> str:
         """The name on the command line, in the record, and of the run's folder."""
         length = "" if self.has_length else "-open"
         length = length if self.epsilon == "off" else f"-eps{self.epsilon}"
+        length += f"-hostile{self.hostile}" if self.hostile else ""
         return f"{self.size}-{self.split}-{self.way}{length}-{self.seed}"
 
     @property
@@ -61,7 +63,8 @@ class Run:
         """The names of the tables that its machines train on, the host's first."""
         if self.way == "pooled":
             return ["pooled-long" if self.split == "long" else "pooled"]
-        return [f"{self.split}-{site}" for site in range(1 if self.way == "alone" else SITES)]
+        sites = MANY_SITES if self.split == "ten" else SITES
+        return [f"{self.split}-{site}" for site in range(1 if self.way == "alone" else sites)]
 
 
 TRIALS = [Run(recipe, "small", "unlike") for recipe in RECIPES]
@@ -84,4 +87,5 @@ RUNS = [
     Run("sites", "first", "unequal", epsilon="8"),
     Run("sites", "first", "persons", epsilon="8"),
     Run("sites", "first", "unlike"),
+    *(Run("sites", "first", "ten", epsilon="8", hostile=hostile) for hostile in (1, 0)),
 ]

@@ -7,6 +7,8 @@ from itertools import chain, cycle
 from pathlib import Path
 
 SITES = 3
+MANY_SITES = 10
+_FEW_ROWS = 300  # of each of these
 _SMALL_CATEGORIES = 24
 THIRDS = {"second": 0, "tuning": 1, "first": 2}  # sets with every third category, from this one on, and all their rows
 _ROWS = {
@@ -42,7 +44,8 @@ def tables(folder: Path, size: str) -> dict[str, list[Row]]:
 
     The sites of the split `like` have all categories, and those of `unlike` a third each. The split `long` is `unlike`
     with long rows at the second site, and `pooled-long` has those too. Those of `unequal` have 14, 7 and 3 of 24
-    categories. The split `persons` is `unlike` with `_of_persons`.
+    categories. The split `persons` is `unlike` with `_of_persons`. In the split `ten`, each site has 300 rows of
+    about three categories.
     """
     for_training, for_test = _ROWS[size]
     whole = categories(folder / "train.csv", size)
@@ -58,7 +61,16 @@ def tables(folder: Path, size: str) -> dict[str, list[Row]]:
         found[f"unequal-{site}"] = _flat(training[_UNEQUAL[site] : _UNEQUAL[site + 1]])
         found[f"long-{site}"] = own + long if site == 1 else own
         found[f"persons-{site}"] = _of_persons(own, site)
-    return found
+    return found | _of_ten(pooled)
+
+
+def _of_ten(pooled: Sequence[Row]) -> dict[str, list[Row]]:
+    """Draw rows from some that are sorted by category, and give each site a stretch of them."""
+    chance = random.Random(0)  # noqa: S311
+    places = chance.sample(range(len(pooled)), min(len(pooled), MANY_SITES * _FEW_ROWS))
+    drawn = [pooled[place] for place in sorted(places)]
+    size = len(drawn) // MANY_SITES
+    return {f"ten-{site}": drawn[site * size : (site + 1) * size] for site in range(MANY_SITES)}
 
 
 def _of_persons(own: Sequence[Row], site: int) -> list[Row]:

@@ -165,3 +165,33 @@ def test_a_listed_answer_is_found_in_any_case_and_has_single_spaces():
 
 def test_a_size_that_names_no_unit_counts_records():
     assert (SIZE.unit, replace(SIZE, persons=True).unit) == ("record", "person")
+
+
+MEMBERS = [["a", "Ada"], ["b", "Bob"], ["c", ""]]
+
+
+def test_terms_say_on_how_many_sites_the_noise_rests():
+    assert Terms(epsilon=8.0, members=(("b", ""), ("a", ""))).honest == 1
+    entry = {"ask": "confirmation", "terms": {"epsilon": 8, "members": MEMBERS, "hostile": 1}}
+    assert site_request(question(site=entry)).terms.honest == 2
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"epsilon": None},
+        {"hostile": 2},
+        {"hostile": -1},
+        {"members": [*MEMBERS, ["c", "again"]]},
+        {"members": MEMBERS[::-1]},
+        {"members": [[f"{number:03}", ""] for number in range(257)]},
+    ],
+)
+def test_shared_noise_needs_two_honest_members_of_which_none_is_listed_twice(change):
+    with pytest.raises(ProtocolError):
+        site_request(question(site={"ask": "size", "terms": {"epsilon": 8, "members": MEMBERS, "hostile": 1} | change}))
+
+
+def test_a_grid_that_is_coarse_beside_the_noise_is_refused():
+    with pytest.raises(ProtocolError, match="levels"):
+        site_request(order(site={"ask": "gradient", "schedule": msgspec.to_builtins(SCHEDULE) | {"levels": 3}}))

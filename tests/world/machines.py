@@ -33,8 +33,8 @@ from fedgpt2.miner import program as miner_program
 from fedgpt2.miner.kept_states import KeptStates
 from fedgpt2.miner.program import run_miner
 from fedgpt2.miner.site import answers as site_answers
-from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.network.link import axon_address, axon_client
+from fedgpt2.protocol.identity.wallet import site_wallet
 from fedgpt2.protocol.messages import MANIFEST_CODEC, PAGE_CODEC
 from fedgpt2.reporting.observe.observer import Observer
 from fedgpt2.reporting.observe.view import RunView
@@ -342,7 +342,8 @@ class Machine(Observer):
         """Start `fedgpt2 train`; to save time, without the export at its end unless it `exports`."""
         config = from_python(TrainConfig(), None, _nested(self._serving(flags) | flags))
         validator, (miner,) = programs_of(config, ["cpu"])
-        self.miner_hotkey = _write_hotkey(self.folder / "wallets" / "miners", "M1", f"{self.name}-miner")
+        wallet = miner.wallet
+        self.miner_hotkey = _write_hotkey(Path(wallet.path, wallet.name), wallet.hotkey, f"{self.name}-miner")
         (self.folder / "logs").mkdir(exist_ok=True)
         own = _OwnMachine(miner, self.folder / "logs", self.notice)
 
@@ -543,6 +544,10 @@ class Bucket:
             return [{"path": path} for path in self._objects]
 
         return SimpleNamespace(collect_async=collect)
+
+
+def hotkey_of(seed):
+    return bittensor_core.Keypair.create_from_uri(f"//{seed}").ss58_address
 
 
 def _write_hotkey(wallet, name, seed):

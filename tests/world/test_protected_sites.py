@@ -42,7 +42,7 @@ class Sites:
         self.library = library
         self.world = world
         self.files = {}
-        self.host, *self.guests = map(self.machine, (name, f"Ada-{name}", "Bob"), rows)
+        self.host, *self.guests = map(self.machine, (name, f"Ada-{name}", "Bob", "Clara"), rows)
         self.ada = self.guests[0]
         command = {"model.init": base_of(library), "lora.rank": 4, "data.source": self.files[self.host]}
         self.flags = command | HIGH | {"data.sites": len(rows), "epochs": 1} | (flags or {})

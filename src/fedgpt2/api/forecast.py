@@ -18,6 +18,7 @@ from fedgpt2.config.data import OFF
 from fedgpt2.config.defaults import CHECK_BUDGET, resolve
 from fedgpt2.config.forecast import ForecastSettings, ValidatorLink
 from fedgpt2.config.site_restrictions import with_sites
+from fedgpt2.config.site_terms import SiteTerms
 from fedgpt2.config.training import EXACT, positive_numbers
 from fedgpt2.errors import UsageError
 from fedgpt2.model.pretrained.initial_model import sized
@@ -198,6 +199,7 @@ def _site_settings(given: ForecastSettings, hosts_speed: float, hosts_share: flo
         round=Round(streaming=given.round.streaming),
         validator=ReversePort(invite=True),
         privacy=given.privacy if given.is_protected else Privacy(OFF),
+        terms=SiteTerms(hostile=given.terms.hostile),
     )
     typed = with_sites(typed)
     if _is_cpu(hosts_speed, typed):

@@ -19,6 +19,7 @@ from fedgpt2.api.gpu_share import share_gpu
 from fedgpt2.api.miner_thread import MinerThread
 from fedgpt2.config import MinerConfig, ValidatorConfig
 from fedgpt2.config.flags import changed_flags
+from fedgpt2.data.sites.members import absence
 from fedgpt2.data.sites.sealed_set import PERSON, SealedSet
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import Refused, SetupError, UsageError
@@ -105,6 +106,10 @@ class LocalMachine:
 
     def review(self, run: RunTerms, *, is_new: bool) -> None:
         """See `OwnMachine`."""
+        if run.terms.hostile is not None:
+            hotkey = Signer(open_hotkey(self._miner.wallet, create=True, notice=lambda _line: None)).hotkey
+            if hotkey not in run.terms.hotkeys:
+                raise absence(self.name, hotkey)
         with tried_sealing(self._miner) as sealing:
             own, budget = sealing.present, sealing.statement()
         if not (own and self._at_home and is_new):

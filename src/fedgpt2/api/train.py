@@ -48,7 +48,7 @@ from fedgpt2.event_loop import Stop
 from fedgpt2.miner.site.sealing import discard_answers
 from fedgpt2.model.device.host_limits import usable_cores
 from fedgpt2.model.device.selection import resolve
-from fedgpt2.protocol.identity.wallet import has_hotkey
+from fedgpt2.protocol.identity.wallet import has_hotkey, site_wallet
 from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.reporting.observe.log_format import lines_for
 from fedgpt2.reporting.observe.observer import Observer
@@ -249,7 +249,7 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
     count = 1 if _is_one_miner(config) else processes
     return [
         MinerConfig(
-            wallet=Wallet("miners", f"M{i + 1}", str(folder / "wallets")),
+            wallet=_member_wallet(config) or Wallet("miners", f"M{i + 1}", str(folder / "wallets")),
             name="host" if count == 1 else f"host {i + 1}",
             axon=Axon(port, details=True),
             data=_miner_data(config),
@@ -261,6 +261,13 @@ def _miners(config: TrainConfig, folder: Path, devices: Sequence[str]) -> list[M
         )
         for i, port in enumerate(_ports(config, folder, count))
     ]
+
+
+def _member_wallet(config: TrainConfig) -> Wallet | None:
+    """Return that of a site that shares its noise. The other owners must know its key before there is a run."""
+    if config.terms.most_hostile is None:
+        return None
+    return site_wallet(replace(config.wallet, hotkey=Wallet().hotkey), config.data.source)
 
 
 def _is_one_miner(config: TrainConfig) -> bool:
@@ -281,7 +288,7 @@ def _ports(config: TrainConfig, folder: Path, count: int) -> list[int]:
 
     A backup has only a site's key, and the validator would refuse a new key at an earlier address.
     """
-    has_keys = (folder / "wallets" / "miners").exists()
+    has_keys = (folder / "wallets" / "miners").exists() or _member_wallet(config)
     found = run_info(folder) if has_keys else None
     axons = found.settings.get("axons") if found else None
     earlier = axons.get("addresses", ()) if isinstance(axons, dict) else ()

@@ -61,6 +61,10 @@ class KeySettings:
     """Settings of `fedgpt2 key`."""
 
     wallet: Wallet = Wallet()  # noqa: RUF009  (an immutable default)
+    name: str = setting("", "print a line for --terms.members, with this name before the key", common=True)
+    own: str = setting(
+        "", "take the key that `train` and `join` give the site with this data", common=True, flag="data.own"
+    )
 
 
 @dataclass(frozen=True)

@@ -99,7 +99,7 @@ COMMANDS: Mapping[str, Command] = {
         "--data.source my.txt --model.init distilbert/distilgpt2",
         shown=f"{_TRAINING} rounds run.dir device optimizer.lr optimizer.batch data.column data.question data.answer "
         "data.seq_len data.held_out run.patience data.sites data.person privacy.epsilon terms.answers "
-        "data.share base.share validator.share_model validator.relay",
+        "terms.hostile terms.members data.share base.share validator.share_model validator.relay",
         brief="Train or fine-tune GPT-2, Llama, Qwen or another language model.",
     ),
     "invite": Command(
@@ -116,7 +116,7 @@ COMMANDS: Mapping[str, Command] = {
         "fedgpt2://KEY@HOST:PORT/SECRET --name Ada",
         "LINK",
         shown="name device run.threads keep data.source data.own data.column data.question data.answer data.person "
-        "terms.code privacy.epsilon base.allow use_relay",
+        "terms.code terms.hostile terms.members privacy.epsilon base.allow use_relay",
         brief="Work for the run that a link names, as a friend or as a site.",
     ),
     "plan": Command(

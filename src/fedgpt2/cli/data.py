@@ -23,6 +23,7 @@ from fedgpt2.batch import Batch
 from fedgpt2.cli.command_settings import DataSettings, PrefetchSettings, VerifySettings
 from fedgpt2.config import DataSource, Run, SiteTerms, ValidatorConfig
 from fedgpt2.config.defaults import resolve
+from fedgpt2.config.site_restrictions import check_shared_noise
 from fedgpt2.data.corpus import Corpus
 from fedgpt2.data.embedded_corpus import SampleSource
 from fedgpt2.data.epochs import buffer_pages
@@ -86,6 +87,7 @@ def _verify_own(settings: VerifySettings) -> int:
 
     with tempfile.TemporaryDirectory() as empty:  # as for a new run
         config = replace(_resolved(settings), run=Run(dir=empty, seed=settings.seed), terms=settings.terms)
+        check_shared_noise(config)
         if config.terms.persons and not config.data.person_column:
             raise UsageError("--terms.persons: name the column with the persons' ids by --data.person")
         if config.privacy.is_on:
@@ -105,7 +107,7 @@ def _print_protected(config: ValidatorConfig) -> None:
     """Print how a protected site reads its files under the host's terms, and what its rows have spent."""
     from fedgpt2.miner.site.sealing import trial_sealing  # these import torch
     from fedgpt2.miner.site.terms_review import Review
-    from fedgpt2.training.privacy.hyperparameters import min_rows
+    from fedgpt2.training.privacy.assumption import least_rows
     from fedgpt2.validator.sites.estimates import first_corpus
     from fedgpt2.validator.sites.terms import terms_for
 
@@ -115,7 +117,7 @@ def _print_protected(config: ValidatorConfig) -> None:
         own, budget = sealing.present, sealing.statement()
     assert own, "a site without a folder has no run that has ended"  # noqa: S101
     review = Review.of(own, run, corpus.manifest.seq_len)
-    needed = f"; all sites together need at least {min_rows(config.data.sites, config.privacy.limit):,}"
+    needed = f"; {least_rows(config.data.sites, config.privacy.limit, config.terms.most_hostile)}"
     for subject, line in review.lines():
         _print_line(subject, line + needed * (subject == "units"))
     _print_line("budget", budget)

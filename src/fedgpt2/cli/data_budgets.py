@@ -20,6 +20,9 @@ def run(settings: BudgetsSettings) -> int:
         widths = [max(map(len, column)) for column in zip(*table, strict=True)]
         for row in table:
             print("  ".join(map(str.ljust, row, widths)).rstrip())
+        for each in sets:
+            if each.assumption:
+                print(escaped(f"the ε of {each.name} holds {each.assumption}"))
     return 0
 
 

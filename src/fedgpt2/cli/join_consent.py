@@ -7,14 +7,12 @@ from fedgpt2 import event_loop
 from fedgpt2.cli.site_questions import answered, ask
 from fedgpt2.config import DataSource, MinerConfig
 from fedgpt2.config.site_restrictions import check_site
-from fedgpt2.config.site_terms import AgreedTerms
 from fedgpt2.event_loop import Stop, Stopped, off_loop, until_stopped
-from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.miner.site.terms_preview import check_data, show_offer
 from fedgpt2.network.link.relay import require_iroh
 from fedgpt2.network.link.validator_address import validator_address
 from fedgpt2.protocol.identity.signing import Signer
-from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.protocol.identity.wallet import open_hotkey, site_wallet
 from fedgpt2.terminal import escaped
 
 
@@ -37,7 +35,7 @@ def agreed(config: MinerConfig, own: DataSource) -> MinerConfig | None:
     except (EOFError, KeyboardInterrupt):
         print()
         return None
-    return replace(config, terms=AgreedTerms(code)) if answer.lower() in ("y", "yes") else None
+    return replace(config, terms=replace(config.terms, code=code)) if answer.lower() in ("y", "yes") else None
 
 
 async def _show(config: MinerConfig, stop: Stop) -> str:

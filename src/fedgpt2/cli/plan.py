@@ -9,6 +9,7 @@ from fedgpt2.config import Lora
 from fedgpt2.config.forecast import ForecastSettings
 from fedgpt2.errors import UsageError
 from fedgpt2.reporting.observe.formatting import count, many
+from fedgpt2.training.privacy.assumption import least_rows
 from fedgpt2.units import volume
 
 _WORTH = 0.9  # a change is advised if it leaves at most this share of the time
@@ -54,10 +55,14 @@ def _main_memory(found: Forecast) -> str:
 
 def _site_lines(settings: ForecastSettings, found: Forecast, adapted: Forecast | None) -> Iterator[str]:
     yield f"about {_time(found.hours)}; on the pooled files, the fastest machine takes {_time(found.hours_alone)}"
+    hostile = settings.terms.most_hostile
+    bits = 4 if not settings.is_protected else 8 if hostile is None else 16
     yield (
         f"{count(found.tokens)} tokens take {many(found.rounds, 'round')} of {found.round_seconds:,.1f} seconds, "
-        f"in each of which every site sends one gradient in {8 if settings.is_protected else 4} bits"
+        f"in each of which every site sends one gradient in {bits} bits"
     )
+    if settings.is_protected:
+        yield least_rows(settings.data.sites, settings.privacy.limit, hostile)
     if settings.privacy.is_on and not settings.lora.rank:
         yield "without --lora.rank, sites cannot protect their rows, so each must add --privacy.epsilon off"
     if not settings.sizes:

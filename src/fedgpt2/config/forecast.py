@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from fedgpt2.config.data import Data
 from fedgpt2.config.model import Lora, ModelSize
 from fedgpt2.config.privacy import Privacy
+from fedgpt2.config.site_terms import SharedNoise
 from fedgpt2.config.training import Optimizer
 from fedgpt2.setting_fields import Settings, auto, setting
 
@@ -92,6 +93,7 @@ class ForecastSettings(Settings):
         (), "with --data.sites: the size of each site's data, in any unit; empty: all are equal"
     )
     privacy: Privacy = Privacy()  # noqa: RUF009
+    terms: SharedNoise = SharedNoise()  # noqa: RUF009
 
     @property
     def is_protected(self) -> bool:

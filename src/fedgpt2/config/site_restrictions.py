@@ -9,7 +9,7 @@ from fedgpt2.config.data import OFF, DataSource
 from fedgpt2.config.flags import replace_values
 from fedgpt2.config.network import is_loopback
 from fedgpt2.config.programs import MinerConfig, TrainConfig, ValidatorConfig
-from fedgpt2.config.site_terms import SiteTerms
+from fedgpt2.config.site_terms import SharedNoise, SiteTerms
 from fedgpt2.config.training import Aggregation
 from fedgpt2.errors import UsageError
 from fedgpt2.setting_fields import Auto
@@ -48,6 +48,7 @@ def with_sites(config: V) -> V:
         "--data.person": data.person_column,
         "--data.record": data.record,
         "--terms.persons": config.terms.persons,
+        "--terms.hostile": config.terms.most_hostile is not None,
         "--privacy.name": config.privacy.name,
         "--privacy.same_as": config.privacy.same_as,
         "--privacy.apart_from": config.privacy.apart_from,
@@ -69,8 +70,42 @@ def with_sites(config: V) -> V:
         raise UsageError(
             "--terms.persons holds for this machine too; name the column with its persons by --data.person"
         )
+    check_shared_noise(config)
     config = replace(config, data=replace(data, max_slots=max(data.max_slots, data.sites)))
     return replace_values(config, fixed_by_sites(config))
+
+
+def check_shared_noise(config: ValidatorConfig) -> None:
+    """Raise UsageError for a `--terms.hostile` that a run with these sites cannot have."""
+    hostile = config.terms.most_hostile
+    sites = config.data.sites
+    _check_has_hostile(config.terms)
+    if hostile == 0 and isinstance(config, TrainConfig):
+        raise UsageError("--terms.hostile 0: the host is a member, and knows its own noise; give at least 1")
+    if hostile is not None and sites - hostile < 2:
+        most = f"give at most {sites - 2}, or " if sites > 2 else ""
+        raise UsageError(
+            f"--terms.hostile {hostile} with --data.sites {sites} leaves no two sites that could share their noise; "
+            f"{most}leave it and --terms.members out"
+        )
+    if hostile is not None and config.data.without:
+        raise UsageError(
+            "--data.without: the members of a run with --terms.hostile are fixed; "
+            f"begin a new run with --model.init {config.run.dir}, another --run.dir and a new --terms.members"
+        )
+
+
+def _check_has_hostile(terms: SharedNoise) -> None:
+    if terms.members and terms.most_hostile is None:
+        raise UsageError("--terms.members: also say how many of them may be hostile, as by --terms.hostile 1")
+
+
+def lacking_members() -> UsageError:
+    """Return the error for a `--terms.hostile` without `--terms.members`."""
+    return UsageError(
+        "--terms.hostile needs --terms.members FILE, with the line that each site's owner has sent you; "
+        "an owner prints theirs with `fedgpt2 key --data.own FILE --name NAME`"
+    )
 
 
 def check_typed(config: ValidatorConfig, typed: Mapping[str, object]) -> None:
@@ -131,6 +166,9 @@ def check_site(config: MinerConfig) -> None:
     for flag, (is_set, why) in conflicts.items():
         if is_set:
             raise UsageError(f"{flag} does not work with --data.own: {why}; leave it out")
+    _check_has_hostile(config.terms)
+    if config.terms.most_hostile is not None and not config.terms.members:
+        raise lacking_members()
     if not (config.validator or config.axon.validators):
         raise UsageError(
             "--data.own: any user of this machine could ask for gradients of your rows; name the one validator that "

@@ -34,10 +34,11 @@ from fedgpt2.miner.page_cache import PageCache
 from fedgpt2.miner.service import Miner
 from fedgpt2.miner.shared_memory import serve_shared
 from fedgpt2.miner.site.answers import Site
-from fedgpt2.miner.site.consent import Consent, lacking_code, site_wallet
+from fedgpt2.miner.site.consent import Consent, lacking_code
 from fedgpt2.miner.site.corpus import SiteFiles
 from fedgpt2.miner.site.notices import first_lines, last_lines
 from fedgpt2.miner.site.sealing import discard_answers
+from fedgpt2.miner.site.shared_noise import own_name
 from fedgpt2.miner.site.silence import silence
 from fedgpt2.miner.site.terms_preview import check_data, show_offer
 from fedgpt2.miner.trainer import Trainer
@@ -56,7 +57,7 @@ from fedgpt2.network.link.tls import server_context
 from fedgpt2.network.link.validator_address import ValidatorAddress, validator_addresses
 from fedgpt2.protocol.identity.signing import Authenticator, Signer, parse_hotkey
 from fedgpt2.protocol.identity.trusted_keys import require_validators
-from fedgpt2.protocol.identity.wallet import open_hotkey
+from fedgpt2.protocol.identity.wallet import open_hotkey, site_wallet
 from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.miner_lines import MinerScreen
 from fedgpt2.reporting.observe.waiting import announced, report_progress
@@ -200,7 +201,8 @@ async def _mine(
             # The host's own site has nobody to hide from, since its caller is this process.
             quiet = nullcontext if is_host else partial(silence, asyncio.get_running_loop())
             files = partial(SiteFiles, is_host=is_host, silence=quiet)
-            site = await off_loop(_open_site, config, own, folder, screen or MinerScreen(say), at_home, files)
+            config = replace(config, name=await off_loop(own_name, config, signer.hotkey))
+            site = await off_loop(_open_site, config, own, signer, folder, screen or MinerScreen(say), at_home, files)
             context = replace(context, corpus=site.corpus, pages=None, site=site)
             config = replace(config, keep=config.keep or str(folder / "models"))  # every site gets the model
         journal = await off_loop(OrderJournal, folder)
@@ -210,6 +212,7 @@ async def _mine(
 def _open_site(
     config: MinerConfig,
     own: DataSource,
+    signer: Signer,
     folder: Path,
     screen: MinerScreen,
     at_home: Callable[[str], object] | None,
@@ -228,8 +231,8 @@ def _open_site(
         reading = reading_of(read_own(own))
     else:  # the data is sealed before the site connects
         reading = sealed_reading(present.sealed) if (present := corpus.sealing.present) else Reading()
-    site = Site(consent, corpus, folder, reading)
-    for line in first_lines(own, config.privacy, site.log):
+    site = Site(consent, corpus, folder, reading, signer)
+    for line in first_lines(own, config.privacy, config.terms, site.log):
         screen.notice(line)
     return site
 

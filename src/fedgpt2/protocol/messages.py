@@ -41,6 +41,7 @@ Extensions = dict[str, object]  # further entries; readers ignore those that the
 Kind = Literal[
     "info",
     "offer",
+    "confirmation",
     "order",
     "contribution",
     "failure",

@@ -46,6 +46,8 @@ class PublicDetail(StrEnum):
     OTHER_TERMS = "the site has begun this run on other terms; restore the settings, or choose another --run.dir"
     TERMS_REFUSED = "the site has not agreed to these terms, and its screen says why"
     NO_PERSONS = "the run has --terms.persons, and the site has not named its persons with --data.person"
+    OTHER_MEMBERS = "the site has not agreed to these --terms.members and --terms.hostile, and its screen says why"
+    NOT_CONFIRMED = "the site has got a key that its member has not signed for these terms"
     STEP_PASSED = "the site has gone past this step without answering it; go on without the site, or begin a new run"
     RECORD_LOST = "the site has lost its record of this run, so it answers no more; go on without it"
     BREAKS_TERMS = "the site's rows do not follow the run's --terms, and its screen says where"

@@ -6,6 +6,8 @@ sequences, and the body of its answer is one of the JSON documents here. These h
 
 If the `Terms` have an ε, the run is *protected*, and a site gives only three answers: `Count` to "size", `Done` to
 "losses", which it measures for itself, and to "gradient" the noised step `Order.round` with no loss and no tokens.
+If they also state how many members may be `hostile`, the sites *share their noise*: each answers "confirmation" with
+a `Confirmation`, and masks its steps.
 """
 
 from functools import cached_property
@@ -22,9 +24,11 @@ DOCUMENT_BYTES = 4096  # most of the answer to a question
 MOST_HELD_OUT = 4096  # sequences that a site offers for validation
 SILENT_SECONDS = 600.0  # for which a validator lets a protected site go without responding, while it computes
 MAX_STEPS = 1024  # of a protected run
+MOST_MEMBERS = 256  # that share their noise
+LEAST_LEVELS = 4  # of a `Schedule`; with fewer, the rounding of a site's answer could show a unit
 RUN_REFUSED = "run_refused"  # the `reason` of a receipt without a run, after which a site ends
 
-Ask = Literal["lengths", "size", "losses", "gradient"]
+Ask = Literal["lengths", "size", "losses", "gradient", "confirmation"]
 
 _MOST_PARTS = 16
 _Count = Annotated[int, Meta(ge=1, le=2**53 - 1)]
@@ -35,7 +39,7 @@ class Terms(Struct, frozen=True, omit_defaults=True, kw_only=True, dict=True):
     """What a site is shown before it sends anything, beside the model of the order and the manifest."""
 
     title: Line = ""  # the model's name, as the host states it
-    members: tuple[tuple[Word, Line], ...] = ()  # the hotkey and the name of each site; they may change
+    members: tuple[tuple[Word, Line], ...] = ()  # the hotkey and name of each site; only `hostile` fixes them
     epsilon: Annotated[float, Meta(ge=0.01, le=400)] | None = None  # None: the rows are not protected
     # The run ends by the first of these that is not 0. A protected one has only epochs, and may take fewer.
     epochs: Annotated[float, Meta(ge=0, le=1e9)] = 0.0
@@ -45,6 +49,22 @@ class Terms(Struct, frozen=True, omit_defaults=True, kw_only=True, dict=True):
     answers: tuple[str, ...] = ()  # those that rows may have; empty: any
     task: Line = ""  # what the model is to learn, in the host's words
     persons: bool = False  # whether a site must protect each person with all their rows
+    hostile: Natural | None = None  # the most members that may work against the others; None: all of them
+
+    def __post_init__(self) -> None:
+        is_list = [*self.hotkeys] == sorted(set(self.hotkeys)) and len(self.members) <= MOST_MEMBERS
+        if self.hostile is not None and not (self.epsilon and is_list and self.honest > 1):
+            raise ValueError("shared noise needs an ε, and sorted, different members, of which two are not hostile")
+
+    @property
+    def hotkeys(self) -> tuple[str, ...]:
+        """Those of the `members`."""
+        return tuple(hotkey for hotkey, _ in self.members)
+
+    @property
+    def honest(self) -> int:
+        """The number of sites whose noise must suffice together."""
+        return 1 if self.hostile is None else len(self.members) - self.hostile
 
     @cached_property
     def spellings(self) -> dict[str, str]:
@@ -68,13 +88,15 @@ class Offer(Struct, frozen=True, kw_only=True):
     terms: Terms
 
 
-class Schedule(Struct, frozen=True, kw_only=True):
+class Schedule(Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The steps of a protected run. Whatever they are, the site scales the noise to the ε of the terms."""
 
     steps_per_epoch: _Count  # each row has one of them, the same in every epoch
     fresh: _Factors  # for each step, the factor of its own noise
     tied: _Factors  # the factor with which it takes back that of the step before; see `privacy.hyperparameters`
     batch: Annotated[float, Meta(ge=1, le=1e12)]  # by which every site divides its sum: the mean rows of a site's step
+    # With shared noise, answers are integers, and so many of them make a standard deviation of a site's fresh noise.
+    levels: Annotated[int, Meta(ge=LEAST_LEVELS, le=4096)] = 4096
 
     def __post_init__(self) -> None:
         if len(self.fresh) != len(self.tied) or self.steps % self.steps_per_epoch or min(self.fresh) < 1e-3:
@@ -91,6 +113,13 @@ class Schedule(Struct, frozen=True, kw_only=True):
         return self.steps // self.steps_per_epoch
 
 
+class Confirmation(Message, frozen=True):
+    """A member's X25519 key for its masks, signed by its hotkey together with the run, the members and the terms."""
+
+    key: Hex64
+    signature: Annotated[str, Meta(pattern="^[0-9a-f]{128}\\Z")]
+
+
 class SiteRequest(Struct, frozen=True, omit_defaults=True):
     """What an order asks of a site."""
 
@@ -101,6 +130,7 @@ class SiteRequest(Struct, frozen=True, omit_defaults=True):
     longest: Natural = 0  # of the site's long sequences (`fedgpt2.batch`); 0: longer rows than a sequence are cut
     terms: Terms | None = None  # a site refuses an order without them
     schedule: Schedule | None = None  # for the gradients of a protected run
+    confirmations: tuple[Confirmation, ...] = ()  # likewise with shared noise: that of each member, in their order
 
 
 class Count(Message, frozen=True, kw_only=True):

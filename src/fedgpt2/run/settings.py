@@ -32,7 +32,7 @@ _KEPT = (
     *("data.", "codec.", "optimizer.", "aggregation.", "ranking.", "checkpoint."),
     *("round.deadline", "round.quorum", "round.streaming"),
     *("run.seed", "run.eval_", "run.score_windows", "run.patience", "run.full_length", "run.check_budget"),
-    *("limits.gradient_norm", "privacy."),
+    *("limits.gradient_norm", "privacy.", "terms.hostile"),
 )
 _NOT_KEPT = (
     *("data.cache", "data.cache_gb", "data.kept_rows", "data.without", "data.accept"),

@@ -12,6 +12,7 @@ from fedgpt2.system.storage.database import Database
 from fedgpt2.training.privacy.account import TABLES, RunRecord, spent_by
 from fedgpt2.training.privacy.accounting import COUNT_SHARE, SIZE_SHARE, STEP_SHARE, cost_of
 from fedgpt2.training.privacy.clock import Clock
+from fedgpt2.training.privacy.masks import Member
 from fedgpt2.training.privacy.mechanism import Mechanism
 from fedgpt2.training.privacy.noise import spent_share
 from tests.training.privacy.site import clipper_for, flat, random_rows
@@ -60,8 +61,11 @@ class Home:
         self.account = None
         self.clipper = copy.copy(clipper_for(model, "fp32", LONGEST))
 
-    def start(self, run="run", rows=ROWS, terms=TERMS, miner="miner", held_out=()):
-        """`rows`: for the key of each unit, its row or a list of them. `held_out`: some of these keys."""
+    def start(self, run="run", rows=ROWS, terms=TERMS, miner="miner", held_out=(), hotkey=None):
+        """`rows`: for the key of each unit, its row or a list of them. `held_out`: some of these keys.
+
+        `hotkey`: its own, if the terms share the noise.
+        """
         self.close()
         (self.folder / "state").mkdir(parents=True, exist_ok=True)
         self.account = Database(self.folder / "state" / "privacy.sqlite")
@@ -76,7 +80,8 @@ class Home:
         self.record = RunRecord.open(
             self.account, cost_of(self.epsilon), answers, msgspec.json.encode(terms).hex(), data
         )
-        self.site = Mechanism(sealed, terms, self.record, self.clipper, Clock(self.record), self)
+        member = Member(hotkey, terms, run, self.record.mask_secret()) if hotkey else None
+        self.site = Mechanism(sealed, terms, self.record, self.clipper, Clock(self.record), self, member)
         return self
 
     def count(self):

@@ -31,6 +31,7 @@ from fedgpt2.protocol.deal import Range
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, BlobRef, Caps, Order
 from fedgpt2.protocol.public_detail import public_detail
 from fedgpt2.protocol.sites import SiteRequest
+from fedgpt2.training.codec.masked import MASKED
 from fedgpt2.training.gradient.registry import build
 from fedgpt2.training.optim.diloco import OwnWeights
 from fedgpt2.training.privacy.clipping import Clipper
@@ -92,18 +93,37 @@ def saved(file, records):
 
 
 class Served:
-    """A site that reads `file`, and gets its orders as calls. `lines` are those of its screen."""
+    """A site that reads `file`, and gets its orders as calls. `lines` are those of its screen.
 
-    def __init__(self, file, folder, shape, tokenizer, template=None, epsilon="8", seq_len=CONTEXT, **reading):
+    Its owner agrees to any terms, unless it has `agreed` ones.
+    """
+
+    def __init__(
+        self,
+        file,
+        folder,
+        shape,
+        tokenizer,
+        template=None,
+        epsilon="8",
+        seq_len=CONTEXT,
+        *,
+        signer=None,
+        agreed=None,
+        **reading,
+    ):
         folder.mkdir(exist_ok=True)
         self.lines = []
         self._shape = shape
         self.read_with(tokenizer, template, seq_len)
         data = MinerSource(own=str(file), cache=str(folder / "cache"), **reading)
         config = MinerConfig(data=data, privacy=Privacy(epsilon), gradient=Gradient(precision="fp32"))
+        config = replace(config, terms=agreed or config.terms)
         consent = Consent(folder, needs_protection=config.privacy.is_on)
-        files = SiteFiles(config, consent, folder, self.lines.append, is_host=True)  # whose owner agrees to any terms
-        self._site = Site(consent, files, folder, Reading())
+        files = SiteFiles(config, consent, folder, self.lines.append, is_host=not agreed)
+        self._site = Site(consent, files, folder, Reading(), signer)
+        self.hotkey = signer.hotkey if signer else "site"
+        self.failure = ""  # the last one, as its screen would show it
         trainer = Trainer(CPU, build(config.gradient, CPU))
         self._core = SiteCore(trainer, OwnWeights(), FlatState(shape.schema()), self._site)
 
@@ -123,6 +143,7 @@ class Served:
         """Return all that the site sends for an order: message and body, or a failure's reason and detail."""
         manifest = replace(self._manifest, scheme=SITES if request.terms.epsilon is None else PROTECTED_SITES)
         is_gradient = request.ask == "gradient"
+        codec = MASKED if request.confirmations else "fp32"
         ranges = sequences or (Range(0, number - 1, number),)
         assignment = Assignment(
             manifest=manifest.digest(),
@@ -137,12 +158,12 @@ class Served:
             round=number,
             attempt=0,
             sender="host",
-            receiver="site",
+            receiver=self.hotkey,
             parent=HEX,
             model=self._shape,
             state=(BlobRef(digest=HEX, length=1, codec="fp32"),),
             assignment=assignment,
-            answer_codecs=("fp32" if is_gradient else MANIFEST_CODEC,),
+            answer_codecs=(codec if is_gradient else MANIFEST_CODEC,),
             caps=Caps(answer_bytes=1 << 30),
             budget_seconds=60.0,
             ext={"site": msgspec.to_builtins(request)},
@@ -154,5 +175,6 @@ class Served:
             batch = self._site.corpus.windows(order, manifest.to_bytes(), stop, tokenizer=file)
             message, blob = self._core.answer(order, HEX, nullcontext(weights), batch, HonestEncoder(), stop)
         except PeerError as error:
+            self.failure = error.detail
             return error.reason, public_detail(error)
         return message, bytes(blob.data)

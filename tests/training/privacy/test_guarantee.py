@@ -60,14 +60,16 @@ def estimated_mu(home, trials, planted):
         home.close()
         shutil.rmtree(home.folder / "miner")
         shutil.rmtree(home.folder / "state")
-    estimates = []
-    for place in range(SCHEDULE.steps_per_epoch):
-        without, with_row = (torch.tensor(found[is_there, place]) for is_there in (False, True))
-        deviation = torch.cat([without - without.mean(), with_row - with_row.mean()]).std()
-        mu = float((with_row.mean() - without.mean()) / deviation)
-        samples = len(without) + len(with_row)
-        estimates.append((mu, math.sqrt(1 / len(without) + 1 / len(with_row) + mu**2 / (2 * samples))))
-    return max(estimates)
+    return max(separation(found[False, place], found[True, place]) for place in range(SCHEDULE.steps_per_epoch))
+
+
+def separation(without, with_row):
+    """Return the distance of two samples in standard deviations, with its standard error."""
+    without, with_row = torch.tensor(without), torch.tensor(with_row)
+    deviation = torch.cat([without - without.mean(), with_row - with_row.mean()]).std()
+    mu = float((with_row.mean() - without.mean()) / deviation)
+    samples = len(without) + len(with_row)
+    return mu, math.sqrt(1 / len(without) + 1 / len(with_row) + mu**2 / (2 * samples))
 
 
 @pytest.mark.parametrize(

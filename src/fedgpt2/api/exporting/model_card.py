@@ -118,7 +118,7 @@ Each site trained on data of its own; ask the sites for its licence. {files}
 The training was differentially private with **ε = {epsilon:g} and δ = {delta:g}**, for adding or removing {unit}
 Each site enforced this itself, so it covers all that the sites sent, and not only these weights. It does not hide what
 many rows have in common. It says nothing of the data of the model from which the run began.
-
+{shared}
 ## Sites
 
 Nobody else had a site's data, so nobody has checked its work. Sites choose their names; only the hotkey is proven.
@@ -222,7 +222,9 @@ def _training(facts: Mapping[str, Any]) -> str:
     if "privacy" in facts:
         table = "\n".join(f"| {_who(site)} | {site['admitted']} |" for site in facts["miners"])
         unit = _UNITS[facts["privacy"].get("unit", "row")]
-        return _OF_PROTECTED_SITES.format(**facts["privacy"] | {"unit": unit}, files=files, table=table)
+        assumption = facts["privacy"].get("assumption")
+        shared = f"\nThe sites shared their noise by secure aggregation, so **{assumption}**.\n" if assumption else ""
+        return _OF_PROTECTED_SITES.format(**facts["privacy"] | {"unit": unit}, shared=shared, files=files, table=table)
     if count_sites(facts["settings"]):
         return _OF_SITES.format(files=files, table="\n".join(map(_site_row, facts["miners"])))
     source = facts["settings"]["data"].get("source", "unknown")

@@ -15,6 +15,7 @@ from fedgpt2.api.runs import StoredRun
 from fedgpt2.config.privacy import DELTA
 from fedgpt2.model.pretrained.download import REPOSITORY, local_model
 from fedgpt2.protocol.round_record import SIMULATED_AXON, RoundRecord
+from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.observe.console_totals import Board, MinerStats
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.run.ledger.ledger import Ledger
@@ -22,6 +23,7 @@ from fedgpt2.run.ledger.site_groups import read_groups
 from fedgpt2.run.migration.releases import is_before_records
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.run_info import without_site_data
+from fedgpt2.training.privacy.assumption import assumption
 from fedgpt2.version import __version__
 
 _SHAPING = ("model", "data", "round", "codec", "optimizer", "aggregation")  # groups of settings that affect the model
@@ -47,7 +49,7 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
     is_alone = all(each.hotkey in own for each in board.miners.values()) and not (groups or is_simulated)
     return {
         **{name: True for name, holds in ((ALONE_FACT, is_alone), (SIMULATED_FACT, is_simulated)) if holds},
-        **({"privacy": {"epsilon": terms.epsilon, "delta": DELTA, "unit": unit}} if terms and terms.epsilon else {}),
+        **({"privacy": _privacy(terms, unit)} if terms and terms.epsilon else {}),
         "package": f"fedgpt2 {__version__}",
         **{name: run.facts.get(name) for name in ("run_id", "seed", "manifest_digest", "model", "versions")},
         "tokenizer": run.facts.get("tokenizer"),  # None: GPT-2's
@@ -64,6 +66,11 @@ def facts_of(run: StoredRun, number: int) -> dict[str, Any]:
         "val_loss": [{"round": round_, "loss": loss} for round_, loss in board.held_out],
         "miners": [_miner(stats, board.names) for stats in board.miners.values()],
     }
+
+
+def _privacy(terms: Terms, unit: str) -> dict[str, Any]:
+    shared = {"hostile": terms.hostile, "members": len(terms.members), "assumption": assumption(terms)}
+    return {"epsilon": terms.epsilon, "delta": DELTA, "unit": unit, **(shared if shared["assumption"] else {})}
 
 
 def _is_simulated(axon: str) -> bool:

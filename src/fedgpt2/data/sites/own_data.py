@@ -77,17 +77,18 @@ class SmallData(DataSet):
         return self.all
 
 
-def exposure(privacy: Privacy, data: DataSource) -> str:
-    """Say what a site with these settings gives away."""
+def exposure(privacy: Privacy, data: DataSource, hostile: int | None = None) -> str:
+    """Say what a site with these settings gives away. `hostile`: see `Terms`."""
     if not privacy.is_on:
         return (
             "your files are not sent, but with --privacy.epsilon off the host can reconstruct text from a gradient; "
             "the model can repeat your text to anybody who has it, and any one site can spoil the model"
         )
     unit = "person" if data.person_column else data.record or "record"
+    condition = "whatever the host does" if hostile is None else f"if at most {hostile} of the members are hostile"
     return (
-        f"your data set gives away at most ε = {privacy.limit:g} of each {unit} over all its runs, whatever the host "
-        "does; what many records have in common is not hidden, and any one site can spoil the model"
+        f"your data set gives away at most ε = {privacy.limit:g} of each {unit} over all its runs, {condition}; "
+        "what many records have in common is not hidden, and any one site can spoil the model"
     )
 
 

@@ -32,10 +32,18 @@ class RunTerms:
 
     @cached_property
     def digest(self) -> str:
-        """A hash of all but the model's title and the members, and without protection the length of sequences."""
+        """A hash of all but the model's title and the members, and without protection the length of sequences.
+
+        It has the keys of members that share their noise.
+        """
         manifest = self.manifest if self.manifest.is_protected else replace(self.manifest, seq_len=1, longest=0)
-        terms = structs.replace(self.terms, members=(), title="")
+        fixed = () if self.terms.hostile is None else self.terms.hotkeys
+        terms = structs.replace(self.terms, members=tuple((hotkey, "") for hotkey in fixed), title="")
         return blake3.blake3(msgspec.json.encode([self.model, manifest.digest(), terms])).hexdigest()
+
+    def agreement(self, run_id: str, host: str) -> str:
+        """Return the digest that members sign with their keys: of these terms in one run of one `host`."""
+        return blake3.blake3(msgspec.json.encode([run_id, host, self.digest])).hexdigest()
 
     @property
     def code(self) -> str:

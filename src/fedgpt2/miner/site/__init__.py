@@ -12,6 +12,7 @@ With protection, around the core in `training.privacy`:
 sealing           seals its data at the start, and keeps it for the run
 data_sets         finds the name of that data, and with `marks` the earlier sets that it overlaps
 earlier_accounts  what releases up to 0.9 have spent, and their unfinished runs
+shared_noise      whether its owner trusts the members with which a run would share the noise
 protected         what it does with its units for their owner
 silence           keeps it from responding while it computes
 

@@ -25,6 +25,7 @@ from fedgpt2.model.loss import part_losses, part_sizes, without_overflow
 from fedgpt2.model.max_seq_len import longest_on
 from fedgpt2.model.precision_check import measure_precision
 from fedgpt2.network.link.blobs import Blob
+from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Contribution, Message, Order, encode
 from fedgpt2.protocol.sites import Done, Lengths, Losses, SiteRequest, site_request
 from fedgpt2.reporting.observe.formatting import loss, many
@@ -44,6 +45,7 @@ class Site:
     corpus: SiteFiles
     folder: Path  # the miner's
     reading: Reading  # of its files; it never leaves this machine
+    signer: Signer
 
     @property
     def log(self) -> Path:
@@ -111,9 +113,11 @@ class SiteCore(TrainingCore):
         check = partial(check_stop, stop)
         nothing = ComputeResult(loss=0.0, tokens=0, seconds=0.0)
         if request.ask == "gradient" and request.schedule:
-            corpus.protected(order, model).step(order.round, request.schedule, model, self.out, check)
+            run = corpus.protected(order, model)
+            run.step(order.round, request.schedule, request.confirmations, model, self.out, check)
             answer, blob = encoder.encode(order, work_id, nothing, self.out)
-            self.site.note(order, f"a sum of clipped gradients with noise ({volume(blob.ref.length)})")
+            noise = "its share of the noise, masked" if run.member else "noise"
+            self.site.note(order, f"a sum of clipped gradients with {noise} ({volume(blob.ref.length)})")
             return answer, blob
 
         document: Message
@@ -122,6 +126,11 @@ class SiteCore(TrainingCore):
             kind = "with" if count.conversations else "without"
             units = many(count.rows, "person" if count.persons else "record")
             self.site.note(order, f"a count with noise: about {units}, {kind} conversations")
+        elif request.ask == "confirmation":
+            if (member := corpus.protected(order, model).member) is None:
+                raise Refused(Reason.BAD_MESSAGE, "a run whose sites do not share their noise has no keys")
+            document = member.confirmation(self.site.signer)
+            self.site.note(order, "a key for its masks, signed for the run's members and terms")
         else:
             if corpus.sealing.is_complete() and corpus.sealing.present:
                 corpus.protected(order, model).finish(model, check)
@@ -148,6 +157,8 @@ class SiteCore(TrainingCore):
             kind = f"{size.answers:,} answers" if size.conversations else "plain text"
             counts = f"{size.sequences:,} sequences with {size.targets:,} targets in {kind}"
             return size, f"the size of your data ({counts}; {size.held_out:,} held out), and a keyed hash of it"
+        if request and request.ask == "confirmation":
+            raise Refused(Reason.BAD_MESSAGE, "a run without protection has no keys")
         losses = self._losses(order, weights, batch, stop)
         return losses, f"the validation loss on {many(len(batch), 'sequence')}, {loss(losses.mean)}"
 

@@ -5,16 +5,14 @@ link is a new consent.
 """
 
 import hashlib
-import os
 import secrets
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
 
-from fedgpt2.config import MinerConfig, Wallet
+from fedgpt2.config import MinerConfig
 from fedgpt2.data.manifest import PROTECTED_SITES, SITES
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import Reason, Refused, RunDirectoryError, UsageError
@@ -45,18 +43,6 @@ def _read(file: Path) -> _Stored:
 def fingerprint_keys(folder: Path) -> list[bytes]:
     """Return the keys with which the site in a miner's `folder` has declared its data. Raises RunDirectoryError."""
     return [bytes.fromhex(_read(file).key) for file in folder.glob("consent*.json")]
-
-
-def site_wallet(wallet: Wallet, source: str) -> Wallet:
-    """Return the wallet of a site that joins by a link with the data at `source`, unless the user has chosen a hotkey.
-
-    The hotkey follows from the data's place, so sites that share a computer keep theirs in whatever order they start.
-    """
-    if wallet.hotkey != Wallet().hotkey:
-        return wallet
-    source = source.removeprefix("text:").removeprefix("parquet:")
-    place = source if "://" in source else os.path.realpath(os.path.expanduser(source))
-    return replace(wallet, hotkey=f"site-{hashlib.sha256(os.fsencode(place)).hexdigest()[:8]}")
 
 
 class Consent:

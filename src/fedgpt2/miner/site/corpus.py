@@ -33,6 +33,7 @@ from fedgpt2.miner.site.consent import Consent, check_terms, lacking_code
 from fedgpt2.miner.site.data_sets import open_account
 from fedgpt2.miner.site.protected import ProtectedRun
 from fedgpt2.miner.site.sealing import Sealing
+from fedgpt2.miner.site.shared_noise import check_members
 from fedgpt2.miner.site.terms_review import counted, members_line, terms_lines
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.max_seq_len import longest_on
@@ -44,6 +45,7 @@ from fedgpt2.protocol.messages import Order
 from fedgpt2.protocol.public_detail import PublicDetail
 from fedgpt2.protocol.sites import SiteRequest, Size, Terms, site_request
 from fedgpt2.training.privacy.clipping import Clipper
+from fedgpt2.training.privacy.masks import Member
 from fedgpt2.training.privacy.pass_sizes import row_precision
 
 _NO_SEQUENCES = Batch(np.empty((0, 2), np.int64))
@@ -97,6 +99,7 @@ class SiteFiles:
         self._consent = consent
         self._folder = folder
         self._say = say
+        self._is_host = is_host
         self._has_agreed = is_host or bool(config.terms.code)
         self._silence = silence
         self._terms: RunTerms | None = None  # that were last taken
@@ -172,7 +175,11 @@ class SiteFiles:
                 self._say(f"budget: {self.sealing.statement()}")
                 longest = min(run.manifest.seq_len, longest_on(order.model, str(model.device)), UNIT_TOKENS)
                 clipper = Clipper(model, row_precision(model.device, self._settings.gradient.precision), longest)
-                self._protected = ProtectedRun(run, own, record, clipper, self._silence, self._say)
+                member = None
+                if run.terms.hostile is not None:
+                    agreement = run.agreement(order.run_id, order.sender)
+                    member = Member(order.receiver, run.terms, agreement, record.mask_secret())
+                self._protected = ProtectedRun(run, own, record, clipper, member, self._silence, self._say)
                 self._opened.callback(self._protected.close)
             return self._protected
 
@@ -188,6 +195,8 @@ class SiteFiles:
                 detail = "the host has changed the terms; to see the new ones, start this command again"
                 raise Refused(Reason.WRONG_MANIFEST, detail, public=PublicDetail.TERMS_REFUSED)
             self._show(run, run_id)
+            if not self._is_host:
+                check_members(run.terms, self._settings)
             own = self.sealing.present if run.manifest.is_protected else None
             check_terms(
                 run, self._settings, has_persons=own.sealed.noun == PERSON if own else run.manifest.is_protected

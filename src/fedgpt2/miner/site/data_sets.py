@@ -16,6 +16,8 @@ from itertools import count
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
+import msgspec
+
 from fedgpt2.config import DataSource, Privacy
 from fedgpt2.config.data import NO_PERSON
 from fedgpt2.config.privacy import EPSILON_RANGE
@@ -25,12 +27,14 @@ from fedgpt2.errors import UsageError
 from fedgpt2.miner.site import earlier_accounts
 from fedgpt2.miner.site.earlier_accounts import ROW
 from fedgpt2.miner.site.marks import marks_of
+from fedgpt2.protocol.identity.wallet import site_place
 from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.system.storage.database import Database, copy_untouched
 from fedgpt2.system.storage.files import disk_errors, make_private, state_folder
 from fedgpt2.terminal import shell_command, shell_flags
-from fedgpt2.training.privacy.account import TABLES, spent_by
+from fedgpt2.training.privacy.account import TABLES, Sharing, spent_by
 from fedgpt2.training.privacy.accounting import cost_of, epsilon_of
+from fedgpt2.training.privacy.assumption import at_most
 
 BY = " by "  # between `PERSON` and the column, in the unit of a set
 _LITTLE = 0.1  # of a run's cost
@@ -73,6 +77,7 @@ class DataSet(NamedTuple):
     epsilon: float  # that it has spent, with the sets that hold the same data
     same_as: Sequence[str]
     files: Sequence[str]
+    assumption: str  # on which `epsilon` rests, if any run has shared its noise
 
 
 def account_file() -> Path:
@@ -111,6 +116,7 @@ def data_sets(account: Database) -> list[DataSet]:
             epsilon_of(spent_by(account, name)),
             [other for other, *_, own in sets if own == budget and other != name],
             [os.fsdecode(place) for place, data_set in files if data_set == name],
+            _assumption(account, name),
         )
         for name, unit, units, budget in sets
     ]
@@ -169,6 +175,8 @@ def statement(account: Database, name: str, privacy: Privacy, *, in_run: bool = 
     spent, limit = spent_by(account, name), cost_of(privacy.limit)
     amount = f"ε = {epsilon_of(spent):.1f}" if spent else "nothing"
     line = f"the data set {name} has spent {amount}" + f" of its budget of ε = {privacy.limit:g}" * privacy.is_on
+    if assumed := _assumption(account, name):
+        line += f" ({assumed})"
     if not (spent and privacy.is_on):
         return line
     if limit - spent > _LITTLE * limit:
@@ -182,9 +190,22 @@ def statement(account: Database, name: str, privacy: Privacy, *, in_run: bool = 
     return line
 
 
+def _assumption(account: Database, name: str) -> str:
+    query = (
+        "SELECT run, sharing, weight * weight * paid * step_cost FROM site_runs JOIN data_sets b ON data_set = b.name "
+        "JOIN data_sets a USING (budget) WHERE a.name = ? AND sharing IS NOT NULL ORDER BY run"
+    )
+    conditions = []
+    worst = spent_by(account, name)
+    for run, stored, cost in account.rows(query, name):
+        sharing = msgspec.json.decode(stored, type=Sharing)
+        conditions.append(f"in run {run[:8]} {at_most(len(sharing.keys) - sharing.honest, len(sharing.keys))}")
+        worst += (sharing.honest - 1) * cost
+    return f"if {', and '.join(conditions)}; ε = {epsilon_of(worst):.1f} if all others are" if conditions else ""
+
+
 def _place(own: DataSource) -> bytes:
-    source = own.source.removeprefix("text:").removeprefix("parquet:")
-    return os.fsencode(source if "://" in source else os.path.realpath(os.path.expanduser(source)))
+    return os.fsencode(site_place(own.source))
 
 
 def _name_at(account: Database, own: DataSource) -> str:

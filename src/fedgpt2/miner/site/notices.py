@@ -4,6 +4,7 @@ from pathlib import Path
 
 from fedgpt2.config import DataSource, Privacy
 from fedgpt2.config.data import OF_COLUMNS
+from fedgpt2.config.site_terms import SharedNoise
 from fedgpt2.data.sites.own_data import exposure
 from fedgpt2.protocol.news import News
 from fedgpt2.reporting.observe.formatting import loss
@@ -12,12 +13,12 @@ from fedgpt2.terminal import shell_command
 _READING = (*OF_COLUMNS, "format", "encoding", "sheet", "roles", "held_out", "revision", "person", "record")
 
 
-def first_lines(data: DataSource, privacy: Privacy, log: Path) -> list[str]:
+def first_lines(data: DataSource, privacy: Privacy, terms: SharedNoise, log: Path) -> list[str]:
     """Say what a site agrees to by naming its `data`."""
     sent = "gradients and a count, both with noise" if privacy.is_on else "gradients, counts and losses"
     return [
         f"this machine trains on {data.source} for one run, and sends {sent}; {log} lists them",
-        exposure(privacy, data),
+        exposure(privacy, data, terms.most_hostile),
     ]
 
 

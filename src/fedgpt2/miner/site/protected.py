@@ -19,15 +19,16 @@ from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.flat_state import FlatState
 from fedgpt2.model.network import Network
 from fedgpt2.model.output_head import Check
-from fedgpt2.protocol.sites import Count, Schedule
+from fedgpt2.protocol.sites import Confirmation, Count, Schedule
 from fedgpt2.reporting.observe.formatting import loss, many
 from fedgpt2.reporting.observe.observer import OwnLoss
 from fedgpt2.training.privacy.account import RunRecord
 from fedgpt2.training.privacy.clipping import Clipper
 from fedgpt2.training.privacy.clock import Clock, stretch
 from fedgpt2.training.privacy.held_out_loss import held_out_loss
+from fedgpt2.training.privacy.masks import Member
 from fedgpt2.training.privacy.mechanism import Mechanism
-from fedgpt2.training.privacy.row_gradients import second_factors
+from fedgpt2.training.privacy.second_factors import write_second_factors
 
 
 class ProtectedRun:
@@ -39,6 +40,7 @@ class ProtectedRun:
         own: OwnSet,
         record: RunRecord,
         clipper: Clipper,
+        member: Member | None,
         silence: Callable[[], AbstractContextManager[object]],
         say: Callable[[str], None],
     ) -> None:
@@ -46,7 +48,8 @@ class ProtectedRun:
         self._maker = RowMaker(
             run.manifest, run.tokenizer, run.terms, seq_len=clipper.longest, vocab_size=run.model.vocab_size
         )
-        self._mechanism = Mechanism(own.sealed, run.terms, record, clipper, Clock(record, silence), self)
+        self._mechanism = Mechanism(own.sealed, run.terms, record, clipper, Clock(record, silence), self, member)
+        self.member = member
         self._fitted: dict[bytes, list[Fitted]] = {}
         self._review = Review(own, self._fitted)
         self._record = record
@@ -62,15 +65,24 @@ class ProtectedRun:
         """See `Mechanism`."""
         return self._mechanism.count(model, check)
 
-    def step(self, step: int, schedule: Schedule, model: Network, out: FlatState, check: Check) -> None:
-        """Write the answer of `Mechanism.step` to `out`."""
-        content = self._mechanism.step(step, schedule, model, check)
-        views = [out.views[name] for name in second_factors(model.shape)]
-        values = torch.frombuffer(bytearray(content), dtype=torch.bfloat16)
-        out.flat.zero_()
-        for view, part in zip(views, torch.split(values, [view.numel() for view in views]), strict=True):
-            view.copy_(part.view_as(view))
+    def step(
+        self,
+        step: int,
+        schedule: Schedule,
+        confirmations: Sequence[Confirmation],
+        model: Network,
+        out: FlatState,
+        check: Check,
+    ) -> None:
+        """Write the answer of `Mechanism.step` to `out`; a masked one as the codec `masked` takes it."""
+        content = bytearray(self._mechanism.step(step, schedule, model, check, confirmations))
+        if self.member:
+            out.flat.zero_()[: len(content) // 2] = torch.frombuffer(content, dtype=torch.int16)
+        else:
+            write_second_factors(torch.frombuffer(content, dtype=torch.bfloat16), model.shape, out)
         if self._misses is None:
+            if self.member:
+                self._say(f"all {len(confirmations)} members have confirmed the same list and terms as you")
             self._say(f"the run has {many(schedule.epochs, 'epoch')} in {many(schedule.steps, 'round')}")
         if (misses := self._record["misses"]) > (self._misses or 0):
             later = f"{stretch(misses):.1f} times as long"

@@ -19,6 +19,7 @@ from fedgpt2.miner.order_checks import check_shape
 from fedgpt2.miner.site.consent import Consent, check_terms
 from fedgpt2.miner.site.corpus import tokenizer_of
 from fedgpt2.miner.site.sealing import OwnSet, Sealing, trial_sealing
+from fedgpt2.miner.site.shared_noise import check_members, own_name
 from fedgpt2.miner.site.terms_review import QUOTING, Review, terms_lines
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.max_seq_len import longest_on
@@ -133,6 +134,7 @@ def preview(config: MinerConfig, run: RunTerms, *, may_quote: bool = True) -> Pr
     else:
         own, further = _unprotected(files), []
     try:
+        check_members(run.terms, config)
         check_terms(run, config, has_persons=own is None or own.sealed.noun == PERSON)
     except Refused as refusal:
         raise SetupError(f"this site would refuse the run: {refusal.detail}") from refusal
@@ -155,6 +157,7 @@ def _unprotected(files: DataSource) -> OwnSet:
 
 async def show_offer(config: MinerConfig, signer: Signer, say: Callable[[str], None], *, may_quote: bool) -> RunTerms:
     """Wait for the terms of the run that a site's link names, and show them with its data. Raises as `preview` does."""
+    await off_loop(own_name, config, signer.hotkey)
     offer, run = await await_offer(config, signer, validator_address(config.validator), say)
     for line in offer_lines(offer, run):
         say(line)

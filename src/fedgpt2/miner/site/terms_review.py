@@ -16,6 +16,7 @@ from fedgpt2.model.chat.messages import Chat
 from fedgpt2.protocol.sites import Terms
 from fedgpt2.reporting.observe.formatting import count, many
 from fedgpt2.terminal import escaped
+from fedgpt2.training.privacy.assumption import assumption
 
 QUOTING = ("answers", "example")
 _MOST_ANSWERS = 200  # that are counted; more are no labels
@@ -47,6 +48,7 @@ def terms_lines(run: RunTerms, heading: str) -> list[str]:
         "members": _members(terms),
         "length": _length(terms),
         "privacy": protection,
+        "shared noise": assumption(terms),
         "system message": escaped(terms.system),
         "answers": _listed(terms.answers),
         "code": run.code,

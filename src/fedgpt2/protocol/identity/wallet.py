@@ -1,9 +1,11 @@
 """Open the hotkey of a Bittensor wallet, or create it if it is missing and the caller allows that."""
 
 import fcntl
+import hashlib
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 import bittensor_core as core
@@ -42,6 +44,22 @@ def open_hotkey(
 def has_hotkey(wallet: config.Wallet) -> bool:
     """Whether the file of `wallet`'s hotkey exists. Raises UsageError for an impossible name."""
     return _keyfile(wallet).exists()
+
+
+def site_place(source: str) -> str:
+    """Return the real path or the address of a site's data."""
+    source = source.removeprefix("text:").removeprefix("parquet:")
+    return source if "://" in source else os.path.realpath(os.path.expanduser(source))
+
+
+def site_wallet(wallet: config.Wallet, source: str) -> config.Wallet:
+    """Return the wallet of a site that joins by a link with the data at `source`, unless the user has chosen a hotkey.
+
+    The hotkey follows from the data's place, so sites that share a computer keep theirs in whatever order they start.
+    """
+    if wallet.hotkey != config.Wallet().hotkey:
+        return wallet
+    return replace(wallet, hotkey=f"site-{hashlib.sha256(os.fsencode(site_place(source))).hexdigest()[:8]}")
 
 
 def wallet_flags(wallet: config.Wallet, names: Sequence[str] = _OURS) -> dict[str, str]:

@@ -35,6 +35,7 @@ _STEPS = {
     "loss_gate": "the step would have raised the loss",
     "too_few": "too few gradients were admitted",
     "non_finite": "the combined gradient was not finite",
+    "wrong_sum": "the sum of the sites' answers cannot be right",
 }
 _FRIENDS_PHASES = {
     "waiting for miners": "waiting for the machines",

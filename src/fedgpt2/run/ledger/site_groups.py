@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Struct
 
 from fedgpt2.errors import RunDirectoryError
-from fedgpt2.protocol.sites import Schedule, Size, Terms
+from fedgpt2.protocol.sites import Confirmation, Schedule, Size, Terms
 from fedgpt2.run.ledger.ledger import Ledger
 from fedgpt2.types import Hotkey
 
@@ -53,8 +53,9 @@ class Group(Struct, frozen=True, kw_only=True):
     length: int = 0  # the tokens at which `--epochs` ended the run at its last start; 0 without that setting
     has_fixed_length: bool = False  # whether the run began with a typed `--data.seq_len`
     cooling: Cooling | None = None
-    terms: Terms | None = None  # without the members; None in a run of a release that had none
+    terms: Terms | None = None  # with the members only if they share their noise; None in a run of an early release
     schedule: Schedule | None = None  # of a protected run
+    confirmations: tuple[Confirmation, ...] = ()  # see `SiteRequest`
 
     @property
     def sequences(self) -> int:

@@ -20,8 +20,8 @@ from fedgpt2.errors import CorpusError, UsageError
 from fedgpt2.event_loop import off_loop
 from fedgpt2.miner.metrics import MinerMetrics
 from fedgpt2.miner.program import assist, check_network, needs_own_text
-from fedgpt2.miner.site.consent import site_wallet
 from fedgpt2.miner.site.sealing import OwnSet
+from fedgpt2.miner.site.shared_noise import own_name
 from fedgpt2.miner.site.terms_preview import Preview, check_data, fetch_offer, offer_lines, preview
 from fedgpt2.model.pretrained.bases.fetching import check_consent
 from fedgpt2.model.pretrained.initial_model import sized
@@ -33,6 +33,7 @@ from fedgpt2.network.link.ports import host_and_port
 from fedgpt2.network.link.reverse_caller import open_connection
 from fedgpt2.network.link.validator_address import ValidatorAddress, validator_addresses
 from fedgpt2.protocol.identity.signing import Signer
+from fedgpt2.protocol.identity.wallet import site_wallet
 from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.reporting.observe.log_format import lines_for
 from fedgpt2.run.chat_template import new_template
@@ -194,6 +195,8 @@ async def _check_validators(report: Report, config: MinerConfig, signer: Signer)
 
 async def _check_terms(report: Report, config: MinerConfig, signer: Signer, host: ValidatorAddress) -> None:
     """Show the terms of a run, and the site's records under them."""
+    if config.terms.members:
+        await report.check("members", off_loop(own_name, config, signer.hotkey), "this site is listed as {}".format)
     has_files = not any(each.check == "text" and each.severity is Severity.ERROR for each in report.findings)
     offered = await report.check("validator", fetch_offer(config, signer, host), lambda _: f"{host} accepts this miner")
     if offered is None:

@@ -14,6 +14,7 @@ from fedgpt2.run.settings import has_checkpoint
 from fedgpt2.tools.doctor.gradient import check_pretrained
 from fedgpt2.tools.doctor.machine import check_device, check_folder
 from fedgpt2.tools.doctor.report import Report, run_checks
+from fedgpt2.tools.doctor.validator import check_least_rows
 from fedgpt2.units import volume
 from fedgpt2.validator.machine_requirements import check_direct, check_machine, host_needs
 from fedgpt2.validator.settings_check import check_sequence, most_miners
@@ -44,6 +45,7 @@ async def _check_train(typed: ValidatorConfig, gradient: Gradient, report: Repor
     config = await report.check("text", off_loop(_with_data, sized, typed), _describe_data)
     if config is None:
         return
+    await check_least_rows(report, config)
     check = check_direct if direct else partial(check_machine, miners=config.data.sites or most_miners(config))
     if not await report.check("memory and disk", off_loop(check, config, device), str):
         return

@@ -11,6 +11,7 @@ import torch
 
 from fedgpt2 import event_loop
 from fedgpt2.config import Chain, Gradient, MirrorStore, ValidatorConfig, path_of
+from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.defaults import with_profile
 from fedgpt2.data.manifest import Manifest
 from fedgpt2.data.page_source import Pool
@@ -39,6 +40,7 @@ from fedgpt2.tools.doctor.gradient import check_pretrained
 from fedgpt2.tools.doctor.machine import check_device, check_folder, check_wallet
 from fedgpt2.tools.doctor.report import Report, Severity, run_checks
 from fedgpt2.tools.settings import DoctorValidatorSettings
+from fedgpt2.training.privacy.assumption import least_rows
 from fedgpt2.types import Hotkey
 from fedgpt2.units import volume
 from fedgpt2.validator.machine_requirements import check_machine
@@ -105,7 +107,15 @@ async def _check(config: ValidatorConfig, stored: str, stop: Stop, report: Repor
         await _try_round(report, config, stop)
 
 
+async def check_least_rows(report: Report, config: ValidatorConfig) -> None:
+    """Say how many rows the sites of a protected run need."""
+    if is_protected(config):
+        needed = off_loop(least_rows, config.data.sites, config.privacy.limit, config.terms.most_hostile)
+        await report.check("sites", needed, str)
+
+
 async def _check_machine(report: Report, config: ValidatorConfig, device: torch.device) -> None:
+    await check_least_rows(report, config)
     miners = config.data.sites or most_miners(config)
     fits = await report.check("memory and disk", off_loop(check_machine, config, device, miners), str)
     if fits and config.model.shape.lora:  # only the trial downloads the base

@@ -6,6 +6,7 @@ CONTRIBUTING.md lists the steps for a new codec.
     dense                 `fp32` and `bf16`
     blocks                `int8` and `int4`
     fragments             one fragment of the values in 1, 2 or 4 bits, for streaming
+    masked                integers of 16 bits, for sites that share their noise
     distance              a streaming miner's weights at a local step, for audits
 """
 
@@ -24,6 +25,7 @@ from fedgpt2.training.codec.interface import (
     is_precise,
     round_trip,
 )
+from fedgpt2.training.codec.masked import Masked
 from fedgpt2.training.codec.registry import CODECS, FAMILIES, check, find, get, names, traits
 
 __all__ = [
@@ -46,4 +48,4 @@ CODECS.register("fp32", Dense("fp32", torch.float32, relative_error=0.0))
 CODECS.register("bf16", Dense("bf16", torch.bfloat16, relative_error=2.0**-8))
 CODECS.register("int8", Blocks("int8", 8, STATE_AND_GRADIENT | {"update"}))
 CODECS.register("int4", Blocks("int4", 4, frozenset({"gradient", "update"})))
-FAMILIES.append(FragmentCodec.named)
+FAMILIES.extend([FragmentCodec.named, Masked.named])

@@ -231,6 +231,3 @@ def round_trip(codec: Codec, schema: Schema, values: Float32[Tensor, " d"]) -> N
     body = codec.encode(schema, sent)
     codec.decode_into(codec.open(body.header[PREFIX:], schema, body.data.nbytes), body.data, sent)
     values.copy_(sent)  # does nothing if `sent` is `values`
-
-
-"""For codecs with numbers in their names, which only the planner chooses: each returns that of a name, or None."""

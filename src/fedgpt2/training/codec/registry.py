@@ -42,6 +42,7 @@ class _OnHost:
 
 CODECS: Registry[Codec] = Registry("codec")
 FAMILIES: list[Callable[[str], Codec | None]] = []
+"""For the codecs that no setting chooses: each returns that of a name, or None."""
 
 
 def find(name: str) -> Codec | None:

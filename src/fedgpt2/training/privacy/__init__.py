@@ -8,6 +8,7 @@ The core, which imports neither readers nor screens:
     isolation         computes many rows at once, so that none changes a bit of another
     sizes             what a unit adds to the noised sizes
     noise             the noise of a step, and what it costs
+    masks             hides the answers of sites that share their noise, all but their sum
     accounting        converts between ε and the Gaussian μ
     account           what each data set has spent, and what each run has answered
 
@@ -18,5 +19,8 @@ Outside ε, or without any protected row:
     pass_sizes        how many rows a pass has, and how they are padded
     held_out_loss     the loss that a site measures for its owner
     hyperparameters   the host's choice of the length, the learning rate and the shape of the noise
+    assumption        words what the ε of shared noise rests on, and the rows that sites need
+    second_factors    puts an answer's values among the model's tensors
+    masked_sum        the host's grid for masked answers, and its check of their sum
     adapter_init      fits the adapters' frozen half to public text
 """

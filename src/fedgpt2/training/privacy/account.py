@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import blake3
+import msgspec
 
 from fedgpt2.errors import Reason, Refused
 from fedgpt2.protocol.public_detail import PublicDetail
@@ -26,10 +27,18 @@ TABLES = (
     "cost REAL NOT NULL DEFAULT 0, earlier_cost REAL NOT NULL DEFAULT 0)",
     "CREATE TABLE IF NOT EXISTS site_runs (run TEXT PRIMARY KEY, terms TEXT, key BLOB, data_set TEXT, unit TEXT, "
     "sealed TEXT, count BLOB, schedule BLOB, sizes BLOB, weight REAL, step_cost REAL, first_loss REAL, "
+    "mask_secret BLOB, sharing BLOB, "
     "taken REAL DEFAULT 0, paid REAL DEFAULT 0, misses INTEGER DEFAULT 0, reading_misses INTEGER DEFAULT 0)",
     "CREATE TABLE IF NOT EXISTS steps (run TEXT, step INTEGER, digest TEXT, PRIMARY KEY (run, step)) WITHOUT ROWID",
 )
 _ROUNDING = 1e-9  # of a sum of costs; `cost_of` leaves a thousand times as much to spare
+
+
+class Sharing(msgspec.Struct, frozen=True):
+    """With whom a run has shared its noise. If all others are hostile after all, its steps cost `honest` times more."""
+
+    honest: int  # members, this site included, on whose noise the cost rests
+    keys: dict[str, str]  # of the masks, by the hotkeys of all members
 
 
 def spent_by(account: Database, data_set: str) -> float:
@@ -94,19 +103,32 @@ class RunRecord:
                 self.store(count=make(weight))
             return bytes(self["count"])
 
+    def mask_secret(self) -> bytes:
+        """Return the secret of the site's masks. Unlike `key`, it outlasts every start, since others rely on it."""
+        with self.account.transaction():
+            self.store(mask_secret=self["mask_secret"] or secrets.token_bytes(32))
+            return bytes(self["mask_secret"])
+
     def begin(
-        self, schedule: bytes, cost: float, size_cost: float, step_cost: float, sizes: Callable[[float], bytes]
+        self,
+        schedule: bytes,
+        cost: float,
+        size_cost: float,
+        step_cost: float,
+        sizes: Callable[[float], bytes],
+        sharing: Sharing | None = None,
     ) -> None:
-        """Fix the schedule and the weight of all units, and pay for `sizes(weight)`, unless the run has begun.
+        """Fix the schedule, the members and the units' weight, and pay for `sizes(weight)`, unless the run has begun.
 
         `cost`: the most that the run may take, with all its counts.
         """
+        shared = msgspec.json.encode(sharing) if sharing else None
         with self.account.transaction():
             if not self["schedule"]:
                 weight = self._affordable(size_cost + step_cost, cost)
                 self._charge(weight**2 * size_cost)
-                self.store(schedule=schedule, weight=weight, step_cost=step_cost, sizes=sizes(weight))
-            elif self["schedule"] != schedule:
+                self.store(schedule=schedule, weight=weight, step_cost=step_cost, sizes=sizes(weight), sharing=shared)
+            elif (self["schedule"], self["sharing"]) != (schedule, shared):
                 raise _other_terms()
 
     def pay(self, share: float) -> None:

@@ -45,6 +45,18 @@ def epsilon_of(cost: float) -> float:
     return math.inf if excess(700.0) > 0 else float(brentq(excess, 0.0, 700.0))
 
 
+def with_dearer_steps(epsilon: float, factor: float, parts: int = 1) -> float:
+    """Return the ε of a run at `epsilon` whose steps cost `factor` times as much, for a unit with so many `parts`.
+
+    With shared noise, the factor is the number of honest sites if all but one of them are hostile after all. For a
+    person at two sites, it is 4, since the same noise covers both parts.
+
+    >>> round(with_dearer_steps(8.0, 4, parts=2), 1)
+    19.0
+    """
+    return epsilon_of(cost_of(epsilon) * (factor * STEP_SHARE + parts * (1 - STEP_SHARE)))
+
+
 def count_noise(cost: float) -> float:
     """Return the standard deviation, in units, of the count that a site declares in a run with this `cost`."""
     return 1 / math.sqrt(COUNT_SHARE * cost)

@@ -39,18 +39,27 @@ class Hyperparameters(NamedTuple):
         return self.epochs * self.steps_per_epoch
 
 
-def min_rows(sites: int, epsilon: float) -> int:
-    """Return the rows that all `sites` need together to learn anything."""
-    return math.ceil(_MIN_SIGNAL * math.sqrt(sites / cost_of(epsilon)))
+def min_rows(sites: int, epsilon: float, hostile: int | None = None) -> int:
+    """Return the rows that all `sites` need together to learn anything. `hostile`: see `Terms`.
+
+    >>> min_rows(10, 8.0), min_rows(10, 8.0, hostile=1)
+    (1329, 443)
+    """
+    return math.ceil(_MIN_SIGNAL * _noise(sites, epsilon, hostile))
 
 
-def recipe_for(rows: int, sites: int, epsilon: float, epochs: int = 0) -> Hyperparameters:
+def _noise(sites: int, epsilon: float, hostile: int | None) -> float:
+    honest = 1 if hostile is None else sites - hostile
+    return math.sqrt(sites / honest / cost_of(epsilon))
+
+
+def recipe_for(rows: int, sites: int, epsilon: float, epochs: int = 0, hostile: int | None = None) -> Hyperparameters:
     """Return the recipe for the `rows` of all `sites`; `epochs`: their number if the user has chosen it.
 
     >>> recipe_for(3000, 3, 8.0)
     Hyperparameters(epochs=9, steps_per_epoch=6, lr=23.9)
     """
-    signal = rows * math.sqrt(cost_of(epsilon) / sites) / _USUAL_SIGNAL
+    signal = rows / _noise(sites, epsilon, hostile) / _USUAL_SIGNAL
     # With many rows, further steps gain more than further epochs, which mostly serve against the noise.
     plenty = math.sqrt(max(1.0, min(signal, rows / _USUAL_SIGNAL) / 1.5))
     epochs = epochs or max(2, round(EPOCHS / plenty))

@@ -2,7 +2,8 @@
 
 Whatever the host orders, one unit changes the count by at most 1, the sizes by a vector of at most the norm 2, and in
 one step of each epoch the sum by one of at most the norm 1. All three get Gaussian noise to that scale, and are paid
-for beforehand. No error depends on a unit: one that fails counts as zero. spec/privacy.md has the proof.
+for beforehand. No error depends on a unit: one that fails counts as zero. Members that share their noise each add a
+part of that of the steps, and mask their answers. spec/privacy.md has the proof.
 """
 
 import secrets
@@ -23,12 +24,13 @@ from fedgpt2.errors import Reason, Refused
 from fedgpt2.model.chat.messages import Chat
 from fedgpt2.model.network import Network
 from fedgpt2.model.output_head import Check
-from fedgpt2.protocol.sites import Count, Schedule, Terms
-from fedgpt2.training.privacy.account import RunRecord
+from fedgpt2.protocol.sites import Confirmation, Count, Schedule, Terms
+from fedgpt2.training.privacy.account import RunRecord, Sharing
 from fedgpt2.training.privacy.accounting import COUNT_SHARE, SIZE_SHARE, STEP_SHARE, cost_of, count_noise
 from fedgpt2.training.privacy.clipping import Clipper, failing
 from fedgpt2.training.privacy.clock import Clock
-from fedgpt2.training.privacy.noise import gaussian, noised, spent_share, standard_deviation
+from fedgpt2.training.privacy.masks import Member
+from fedgpt2.training.privacy.noise import gaussian, grid, noised, spent_share, standard_deviation
 from fedgpt2.training.privacy.pace import Pace, reading_seconds
 from fedgpt2.training.privacy.sizes import CELLS, SENSITIVITY, Sizes, cells_of
 
@@ -61,6 +63,7 @@ class Mechanism:
     clipper: Clipper
     clock: Clock
     home: Home
+    member: Member | None = None  # if the terms share the noise; without it, the site adds all of that
 
     def __post_init__(self) -> None:
         self._cost = cost_of(self.terms.epsilon or 0.0)
@@ -81,19 +84,25 @@ class Mechanism:
                 self._is_read = True
         return self._count()
 
-    def step(self, step: int, schedule: Schedule, model: Network, check: Check) -> bytes:
-        """Return the answer for `step`, counted from 1: the values of `second_factors` in bf16, once they are stored.
+    def step(
+        self, step: int, schedule: Schedule, model: Network, check: Check, confirmations: Sequence[Confirmation] = ()
+    ) -> bytes:
+        """Return the answer for `step`, counted from 1, once it is stored.
 
-        `model`: has the host's weights. `check`: raises to cancel the work.
+        It has the values of `second_factors`: in bf16, or as masked integers of 16 bits if the site is a `member`.
+        `model`: has the host's weights. `check`: raises to cancel the work. `confirmations`: of all members.
         """
         is_sound = 1e-9 < standard_deviation(schedule, self._cost) < 1e9
         if not (is_sound and 1 <= step <= schedule.steps and schedule.epochs <= self.terms.epochs):
             raise Refused(Reason.WRONG_ASSIGNMENT, f"step {step} or its schedule is not within the run's terms")
+        member = self.member
+        keys = member.keys(confirmations) if member else {}
         self.count(model, check)
         if (content := self.record.answer(step)) is None:
             self._pace.try_out(model, check)  # so that no budget is spent on noise alone
         costs = self._cost, SIZE_SHARE * self._cost, STEP_SHARE * self._cost
-        self.record.begin(msgspec.json.encode(schedule), *costs, self._noised_sizes)
+        sharing = Sharing(member.terms.honest, keys) if member else None
+        self.record.begin(msgspec.json.encode(schedule), *costs, self._noised_sizes, sharing)
         if content is not None:
             return content
         epoch, place = divmod(step - 1, schedule.steps_per_epoch)
@@ -106,7 +115,9 @@ class Mechanism:
             units = [rows for key, rows in self._rows.items() if self.place(key, schedule) == place]
             sums, faults = self.clipper.sum(model, units, check)
             self._at_home(partial(self.home.show_faults, faults), model.device)
-        content = self._noised_mean(sums, step, schedule)
+        content = self._noised(sums, step, schedule)
+        if member:
+            content = member.masked(content, keys, schedule, step)
         self.record.keep_answer(step, content)
         return content
 
@@ -149,15 +160,19 @@ class Mechanism:
         cells = (weight * self._cells + deviation * _fresh(CELLS)).round()
         return msgspec.json.encode(Sizes(cells.tolist(), deviation, weight))
 
-    def _noised_mean(self, sums: Mapping[str, Tensor], step: int, schedule: Schedule) -> bytes:
+    def _noised(self, sums: Mapping[str, Tensor], step: int, schedule: Schedule) -> bytes:
         """The noise of a million values takes a core 60 ms, so several draw it."""
-        weight, deviation = self.record["weight"], standard_deviation(schedule, self.record["step_cost"])
+        weight = self.record["weight"]
+        deviation = standard_deviation(schedule, self.record["step_cost"], self.terms.honest if self.member else 1)
 
         def part(name: str) -> bytes:
             total = noised(
                 weight * sums[name], self.record.key, name, step=step, schedule=schedule, deviation=deviation
             )
-            return (total / schedule.batch).bfloat16().view(torch.int16).numpy().tobytes()
+            if self.member:
+                return total.long().short().numpy().tobytes()  # modulo 2^16
+            mean = total * grid(schedule, step, deviation) / schedule.batch
+            return mean.bfloat16().view(torch.int16).numpy().tobytes()
 
         with ThreadPoolExecutor(min(_NOISE_THREADS, torch.get_num_threads()), "noise") as threads:
             return b"".join(threads.map(part, sums))

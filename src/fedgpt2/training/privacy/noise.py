@@ -19,8 +19,6 @@ from torch import Tensor
 
 from fedgpt2.protocol.sites import Schedule
 
-_GRID = 2.0**-12  # of a standard deviation
-
 
 def gaussian(key: bytes, label: str, count: int) -> Float64[Tensor, " n"]:
     """Return `count` standard normal values that follow from a secret `key` of 32 bytes, and differ for each `label`.
@@ -55,9 +53,17 @@ def squared_sensitivities(
     return sums
 
 
-def standard_deviation(schedule: Schedule, cost: float) -> float:
-    """Return that of the z with which all steps of `schedule` together have this `cost` (μ²); it may not be finite."""
-    return math.sqrt(_squared_sensitivity(schedule, schedule.epochs) / cost)
+def standard_deviation(schedule: Schedule, cost: float, honest: int = 1) -> float:
+    """Return that of the z with which all steps of `schedule` together have this `cost` (μ²); it may not be finite.
+
+    `honest`: the number of sites that add such noise, if only the sum of their answers can be read.
+    """
+    return math.sqrt(_squared_sensitivity(schedule, schedule.epochs) / cost / honest)
+
+
+def grid(schedule: Schedule, step: int, deviation: float) -> float:
+    """Return the distance between two values that the answer for `step` can have."""
+    return deviation * schedule.fresh[step - 1] / schedule.levels
 
 
 def spent_share(schedule: Schedule, epochs: int) -> float:
@@ -73,7 +79,7 @@ def _squared_sensitivity(schedule: Schedule, epochs: int) -> float:
 def noised(
     total: Float64[Tensor, "o r"], key: bytes, name: str, *, step: int, schedule: Schedule, deviation: float
 ) -> Float64[Tensor, "o r"]:
-    """Return a sum of clipped gradients with its noise.
+    """Return a sum of clipped gradients with its noise, as whole multiples of `grid`.
 
     `total`: the sum for the tensor `name`, on the CPU.
     `key`: the site's secret for this run.
@@ -85,5 +91,4 @@ def noised(
         noise.sub_(gaussian(key, f"noise {step - 1} {name}", total.numel()), alpha=schedule.tied[step - 1])
     values = noise.view_as(total).mul_(deviation).add_(total)
     # The last bits of a sum of floats can show its terms (Mironov, "On Significance of the Least Significant Bits").
-    grid = _GRID * deviation * schedule.fresh[step - 1]
-    return values.div_(grid).round_().mul_(grid).add_(0.0)  # which turns -0.0 into 0.0
+    return values.div_(grid(schedule, step, deviation)).round_().add_(0.0)  # which turns -0.0 into 0.0

@@ -48,6 +48,8 @@ def open_invitations(run_dir: Path, config: ValidatorConfig, hotkey: Hotkey, rel
     source = ["--data.own", "FILE"] if data.sites else changed_flags(MinerConfig(data=MinerSource.of(data)))
     if data.sites and not is_protected(config):  # or the site would refuse the run's terms
         source += ["--privacy.epsilon", OFF]
+    if config.terms.most_hostile is not None:
+        source += ["--terms.hostile", config.terms.hostile, "--terms.members", "MEMBERS"]
     with changing(run_dir) as invitations:
         _place(invitations, config.validator)
         invitations.hotkey = hotkey

@@ -8,6 +8,7 @@ from fedgpt2.config import ValidatorConfig
 from fedgpt2.data.dataset import DataSet
 from fedgpt2.training import codec
 from fedgpt2.training.codec.interface import Role
+from fedgpt2.training.codec.masked import MASKED
 from fedgpt2.types import ModelShape
 from fedgpt2.validator.plan.forecast import Run
 from fedgpt2.validator.plan.schedule import round_tokens
@@ -41,7 +42,7 @@ def run_of(
         batch=round_tokens(config, tokens // 2),
         pause=pause,
         weights_bytes=body_bytes(shape, *sent),
-        gradient_bytes=body_bytes(shape, codecs.gradient, "gradient"),
+        gradient_bytes=body_bytes(shape, codecs.gradient if config.terms.most_hostile is None else MASKED, "gradient"),
         seq_len=config.data.seq_len or shape.window,
         is_pretrained=bool(config.model.init),
         has_adapters=bool(shape.lora),

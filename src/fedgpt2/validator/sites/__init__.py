@@ -14,6 +14,7 @@ gathering        asks the sites for their lengths and sizes, and forms their gro
 run_length       the length, batches and validation set that follow from these sizes
 rounds           the mode
 leader_role      the `Role` of the validator in `validator.round`
+shared_noise     the same for sites that mask their answers, and how they confirm each other
 deck             how many sequences each site gives to a step, and which
 orders           writes the orders, and reads the answers
 asking           sends the orders until every site has answered

@@ -71,7 +71,8 @@ def _with_protected_rows(
     `units`, `own`: the number of the host's units, and their rows.
     """
     rows = round(units / hosts_share)
-    recipe = recipe_for(max(1, rows), config.data.sites, config.privacy.limit, math.ceil(config.epochs))
+    epochs, hostile = math.ceil(config.epochs), config.terms.most_hostile
+    recipe = recipe_for(max(1, rows), config.data.sites, config.privacy.limit, epochs, hostile)
     tokens = max(1, round(recipe.epochs * sum(map(len, own)) / hosts_share))
     longest = max(map(len, own), default=2) - 1
     return replace(config, rounds=recipe.steps, tokens=tokens, data=replace(config.data, seq_len=longest))

@@ -16,19 +16,21 @@ from msgspec import UNSET, structs
 from fedgpt2.data.dataset import RemoteData
 from fedgpt2.data.packing.best_fit import SequenceLengths
 from fedgpt2.data.preparation.user_files import READER
+from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import UsageError
 from fedgpt2.event_loop import cancel_all, off_loop
 from fedgpt2.network.link.interface import OrderResult
-from fedgpt2.protocol.sites import Count, Lengths, SiteRequest, Size
+from fedgpt2.protocol.sites import Confirmation, Count, Lengths, SiteRequest, Size
 from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import Observer, Waiting
-from fedgpt2.run.ledger.site_groups import Group, Site
+from fedgpt2.run.ledger.site_groups import Group, Site, read_groups
 from fedgpt2.setting_fields import Auto
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.sites.asking import POLL_SECONDS, RUN_LENGTHS, Asker
 from fedgpt2.validator.sites.notices import vacancy_line
 from fedgpt2.validator.sites.orders import SiteOrders, Task, document_of
 from fedgpt2.validator.sites.seats import Seats
+from fedgpt2.validator.sites.shared_noise import confirmations
 from fedgpt2.validator.sites.terms import check_counts, with_members
 from fedgpt2.validator.startup import LoadedRun
 
@@ -119,6 +121,7 @@ class Gathering:
         earlier = self.trained.group.sites if self.trained.group else ()
         sizes = {site.hotkey: site.size for site in earlier if site.hotkey in self.seats.members}
         self.asker.lengths = {site.hotkey: SequenceLengths(site.seq_len, site.longest) for site in earlier}
+        confirmed = await self._confirmations()
         if len(sizes) < self.seats.count or self._unused_codes(sizes):
             declared = await self._declared()
             sizes = declared | {hotkey: size for hotkey, size in sizes.items() if not self._accepts(declared[hotkey])}
@@ -129,8 +132,17 @@ class Gathering:
         seq_len = self.asker.orders.seq_len
         group = regrouped(self.trained, sizes, seq_len, self.run.config.epochs, self.asker.lengths)
         if not self.trained.group:
-            group = structs.replace(group, has_fixed_length=not self._is_length_open)
+            group = structs.replace(group, has_fixed_length=not self._is_length_open, confirmations=confirmed)
         return group, self._use(seq_len, group.sequences)
+
+    async def _confirmations(self) -> tuple[Confirmation, ...]:
+        """Return those of a new run's members, if they share their noise. Until then, none spends anything."""
+        run, asker = self.run, self.asker
+        if self.trained.group or asker.terms.hostile is None:
+            return ()
+        terms = RunTerms(run.config.model.shape, run.data.manifest, asker.terms, run.data.tokenizer)
+        agreement = terms.agreement(run.directory.run_id, asker.orders.signer.hotkey)
+        return await confirmations(asker, agreement, self.observer, self.names)
 
     def _accepts(self, size: Size) -> bool:
         return size.fingerprint.startswith(self.run.config.data.accept)
@@ -214,14 +226,23 @@ class Gathering:
         """Ask for the noised counts. Raises UsageError, with which the sites end too, if they have too few."""
         tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
         counts = await self.asker.ask(self.trained.rounds + 1, tasks, partial(document_of, kind=Count))
-        epsilon = self.run.config.privacy.limit
         try:
-            await off_loop(check_counts, counts, epsilon, self.names, has_begun=bool(self.trained.group))
+            await off_loop(check_counts, counts, self.asker.terms, self.names, has_begun=bool(self.trained.group))
         except UsageError as error:
             cause = re.split(r"[;:] ", str(error))[0]  # without the advice to the host
             await self.asker.collector.refuse_run(cause)
             raise
-        return {hotkey: _as_size(count) for hotkey, count in counts.items()}
+        sizes = {hotkey: _as_size(count) for hotkey, count in counts.items()}
+        return sizes if self.trained.group else await off_loop(self._as_ordered, sizes)
+
+    def _as_ordered(self, sizes: dict[Hotkey, Size]) -> dict[Hotkey, Size]:
+        """Return the sizes with which an earlier start has ordered round 1, if any site may have answered. Blocking.
+
+        Such a site repeats its count, and keeps that schedule, whereas one that has restarted before it counts anew.
+        """
+        groups = read_groups(self.run.directory.ledger, 1)
+        ordered = {site.hotkey: site.size for group in groups[:1] for site in group.sites}
+        return ordered if ordered.keys() == sizes.keys() and ordered.items() & sizes.items() else sizes
 
     def _size(self, result: OrderResult) -> Size:
         size = document_of(result, Size)

@@ -199,7 +199,7 @@ class LeadingProtectedSites(LeadingSites):
 
     def _tasks(self) -> dict[Hotkey, Task]:
         group = self._sites.group
-        request = SiteRequest("gradient", schedule=group.schedule)
+        request = SiteRequest("gradient", schedule=group.schedule, confirmations=group.confirmations)
         step = (Range(0, self.now.number - 1, self.now.number),)
         return {site.hotkey: Task(slot, request, step) for slot, site in enumerate(group.sites)}
 

@@ -22,6 +22,8 @@ class WaitNotices:
     seats: Seats
     names: Names = field(default_factory=Names)
     own: frozenset[Hotkey] = frozenset()  # the site of `train`, without which that command cannot go on
+    hostile: int = 0  # of members that share their noise
+    new_run: str = ""  # the advice on how to go on from the run's weights
 
     def missing(self, hotkeys: Sequence[Hotkey]) -> str:
         """Return the line on sites that are not connected."""
@@ -60,10 +62,19 @@ class WaitNotices:
         left = seats.count - len(hotkeys)
         if not left or self.own.intersection(hotkeys):
             return ""
+        if seats.is_fixed:
+            return self._new_list(left) if seats.trained else ""
         flags = f"--data.sites {left}"
         if named := sorted(seats.dismissed | seats.trained.intersection(hotkeys)):
             flags += f" --data.without {' '.join(hotkey[:CODE] for hotkey in named)}"
         return f"to go on without {'it' if len(hotkeys) == 1 else 'them'}, {_REPEAT} {flags}"
+
+    def _new_list(self, left: int) -> str:
+        change = "delete that line from" if left - self.hostile > 1 else "leave out --terms.hostile and"
+        return (
+            f"if a member is gone for good, all others {change} their --terms.members, and join a new run: "
+            f"{_REPEAT} --data.sites {left}, and {self.new_run}"
+        )
 
 
 def hold_up_line(number: int, missing: Collection[Hotkey], failed: Collection[Hotkey]) -> str:

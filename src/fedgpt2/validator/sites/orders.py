@@ -16,6 +16,7 @@ from fedgpt2.protocol.identity.signing import Signer
 from fedgpt2.protocol.messages import MANIFEST_CODEC, Assignment, Caps, Order
 from fedgpt2.protocol.sites import DOCUMENT_BYTES, SiteRequest
 from fedgpt2.training import codec
+from fedgpt2.training.codec.masked import MASKED
 from fedgpt2.validator.miners.orders import Documents
 from fedgpt2.validator.step.weights_snapshot import Snapshot, state_for
 
@@ -48,7 +49,7 @@ class SiteOrders(Documents):
         answer_codec = MANIFEST_CODEC
         longest = DOCUMENT_BYTES
         if task.request.ask == "gradient":
-            answer_codec = self._config.codec.gradient
+            answer_codec = MASKED if task.request.confirmations else self._config.codec.gradient
             _, longest = codec.get(answer_codec, "gradient").size_bounds(shape.schema())
             longest += self._config.limits.header_bytes
         ext = {"site": msgspec.to_builtins(task.request)}

@@ -31,6 +31,7 @@ from fedgpt2.validator.sites.news import SiteNewsroom
 from fedgpt2.validator.sites.notices import gain_lines
 from fedgpt2.validator.sites.orders import Task, document_of
 from fedgpt2.validator.sites.seats import Seats
+from fedgpt2.validator.sites.shared_noise import LeadingMaskedSites
 from fedgpt2.validator.step.best_weights import has_stalled
 
 _COOLING = 1.25  # a run without a length ends at this multiple of the tokens at which it has stalled
@@ -59,7 +60,9 @@ class SiteRounds(Mode):
     async def next_round(self, turn: Turn) -> PendingRound:
         """See `Mode`."""
         ctx = self.ctx
-        leading = LeadingProtectedSites if self.sites.group.schedule else LeadingSites
+        group = self.sites.group
+        protected = LeadingMaskedSites if group.confirmations else LeadingProtectedSites
+        leading = protected if group.schedule else LeadingSites
         role = leading(ctx, self.sites, turn.number)
         decided = await until_stopped(ctx.stop, train_round(ctx, role))
         self._done = turn.number

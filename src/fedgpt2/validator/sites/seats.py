@@ -21,11 +21,17 @@ class Seats:
     members: frozenset[Hotkey] = frozenset()
     dismissed: frozenset[Hotkey] = frozenset()
     trained: frozenset[Hotkey] = frozenset()  # those that keep their seats at the next start, unless they are dismissed
+    is_fixed: bool = False  # whether the members share their noise, so that none can come or go
 
     def why_refused(self, info: Info, connected: Collection[Hotkey]) -> str | None:
         """Return why a site may not take part beside the `connected` ones; None if it may. Any thread may call this."""
         if info.hotkey in self.members:
             return None
+        if self.is_fixed:
+            return (
+                "this site's key is not among the host's --terms.members; a member returns with the same path to its "
+                "data as when it printed its line"
+            )
         if info.hotkey in self.dismissed:
             return "the host has chosen to go on without this site"
         if len(self.members.union(connected) - {info.hotkey}) < self.count:

@@ -38,6 +38,7 @@ from fedgpt2.run.ledger.site_groups import Group, read_groups, store_group
 from fedgpt2.run.migration.rows import data_as_read
 from fedgpt2.run.recipe import read_recipe
 from fedgpt2.run.recipe_file import KEPT_ROWS, OwnFiles, write_recipe
+from fedgpt2.run.settings import new_run_advice
 from fedgpt2.setting_fields import part_of
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.context import RunContext
@@ -65,7 +66,7 @@ from fedgpt2.validator.sites.terms import (
     check_protectable,
     first_weights,
     offer_of,
-    protection_line,
+    protection_lines,
     terms_for,
     with_schedule,
 )
@@ -107,7 +108,7 @@ class SitesStart(LeaderStart):
                 else:
                     reading = partial(read_own, await off_loop(_own_data, config), data.manifest.template, progress)
                 await until_stopped(stop, off_loop(reading))
-            observer.announce(exposure(config.privacy, config.data))
+            observer.announce(exposure(config.privacy, config.data, config.terms.most_hostile))
         elif config.data.source != DataSource().source:
             observer.notice(f"nobody trains on {config.data.source}, because each site has data of its own")
         return data
@@ -136,12 +137,15 @@ class SitesStart(LeaderStart):
         """Let in the members of the run's group, and newcomers while there is room."""
         ledger = run.directory.ledger
         groups = await off_loop(read_groups, ledger, run.done)
-        self.seats = seats_for(run.config.data, groups)
         self._terms = await off_loop(terms_for, run.config, groups[-1] if groups else None)
+        self.seats = seats_for(run.config.data, groups)
+        members = {Hotkey(hotkey): name for hotkey, name in self._terms.members}
+        if members:
+            self.seats = replace(self.seats, members=frozenset(members), is_fixed=True)
         agreed = RunTerms(run.config.model.shape, run.data.manifest, self._terms, run.data.tokenizer)
         self.offer = await off_loop(offer_of, agreed, run.directory.run_id, self.seats.count, self.signer)
         self.observer.announce(f"the run's terms have the code {agreed.code}")
-        recall_names(await off_loop(ledger.names), self.observer)
+        recall_names(members | await off_loop(ledger.names), self.observer)
         is_site = bool(self.leadership.machine)
         self.initial = await off_loop(InitialModel.of, run.config, run.directory.path, is_site=is_site)
         return await super().connect(run, stack, self._why_refused)
@@ -160,7 +164,7 @@ class SitesStart(LeaderStart):
         trained = await off_loop(_trained, run)
         own = frozenset(miner.hotkey for miner in collector.miners if miner.own and machine)
         terms = self._terms
-        notices = WaitNotices(self.seats, names, own)
+        notices = WaitNotices(self.seats, names, own, terms.hostile or 0, new_run_advice(run.config))
         self.asker = await off_loop(Asker, run, collector, self.signer, observer, notices, terms)
         group, data = await self._group_of(Gathering(run, self.asker, self.seats, trained, observer, names))
         self.seats.trained = self.seats.members if trained.rounds else frozenset()
@@ -172,8 +176,8 @@ class SitesStart(LeaderStart):
         await off_loop(store_group, run.directory.ledger, self.group)
         await off_loop(run.directory.adopt, config, stored_manifest(data.manifest, self.group))
 
-        if self.group.schedule:
-            observer.announce(protection_line(config, self.group))
+        for line in protection_lines(config, self.group) if self.group.schedule else ():
+            observer.announce(line)
         for line in await off_loop(self._note_own_data, run, machine, own) if machine else ():
             observer.announce(line)  # the console keeps only a few notices
         for line in group_lines(config, self.group, data.manifest.seq_len):

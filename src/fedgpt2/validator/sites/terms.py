@@ -10,7 +10,9 @@ from msgspec import structs
 from fedgpt2.config import ValidatorConfig, path_of
 from fedgpt2.config.conditions import is_protected
 from fedgpt2.config.privacy import DELTA, TURN_OFF
+from fedgpt2.config.site_restrictions import lacking_members
 from fedgpt2.data.dataset import DataSet
+from fedgpt2.data.sites.members import read_members
 from fedgpt2.data.sites.terms import RunTerms
 from fedgpt2.errors import LINE_LENGTH, UsageError, printable
 from fedgpt2.model.flat_state import FlatState
@@ -23,7 +25,9 @@ from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.run.ledger.site_groups import Group
 from fedgpt2.run.settings import has_checkpoint, new_run_advice
 from fedgpt2.training.privacy.adapter_init import fit_first_factors, public_rows
+from fedgpt2.training.privacy.assumption import assumption
 from fedgpt2.training.privacy.hyperparameters import EPOCHS, MAX_EPOCHS, min_rows, recipe_for, shaped_schedule
+from fedgpt2.training.privacy.masked_sum import levels_for
 from fedgpt2.training.privacy.pass_sizes import row_precision
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.plan.schedule import Position, learning_rate
@@ -49,6 +53,8 @@ def check_protectable(config: ValidatorConfig) -> None:
     if config.data.accept:
         raise UsageError(f"--data.accept: a protected run has fixed files; leave it out, or {new_run_advice(config)}")
     is_new = not has_checkpoint(path_of("--run.dir", config.run.dir))
+    if is_new and config.terms.most_hostile is not None:
+        _members(config, None)
     if config.tokens or (is_new and config.rounds):
         flag = "--tokens" if config.tokens else "--rounds"
         raise UsageError(f"{flag}: a protected run has whole epochs; leave it out, or give --epochs")
@@ -57,9 +63,10 @@ def check_protectable(config: ValidatorConfig) -> None:
 
 
 def terms_for(config: ValidatorConfig, begun: Group | None) -> Terms:
-    """Return the terms, without members, of a new run or of the one whose last group is `begun`. Blocking.
+    """Return the terms of a new run or of the one whose last group is `begun`. Blocking.
 
-    Raises UsageError for a list of answers that cannot be read, and for a change to a protected run.
+    They have members only if these share their noise.
+    Raises UsageError for a file that cannot be read, and for a change to a protected run.
     """
     earlier = begun.terms if begun else None
     answers = _answers(config.terms.answers) if config.terms.answers else earlier.answers if earlier else ()
@@ -78,12 +85,28 @@ def terms_for(config: ValidatorConfig, begun: Group | None) -> Terms:
 
     epochs = config.epochs or (earlier.epochs if earlier else EPOCHS)
     terms = structs.replace(terms, epsilon=config.privacy.limit, epochs=float(epochs))
+    if config.terms.most_hostile is not None and (config.terms.members or earlier):
+        terms = structs.replace(terms, hostile=config.terms.most_hostile, members=_members(config, earlier))
     if begun and begun.schedule and (terms != earlier or config.rounds not in (0, begun.schedule.steps)):
         raise UsageError(
             f"{config.run.dir} holds a protected run, whose length, ε and terms are fixed; leave these flags out, "
             f"or {new_run_advice(config)}"
         )
     return terms
+
+
+def _members(config: ValidatorConfig, earlier: Terms | None) -> tuple[tuple[str, str], ...]:
+    file = config.terms.members
+    known = dict(earlier.members if earlier else ())
+    if not (file or known):
+        raise lacking_members()
+    members = read_members(file) if file else known
+    if len(members) != config.data.sites:
+        raise UsageError(
+            f"--data.sites {config.data.sites}, but --terms.members has {len(members)} keys; it needs a line for each "
+            "site, and the members of a run that has begun are fixed"
+        )
+    return tuple((known if known.keys() == members.keys() else members).items())
 
 
 def _answers(file: str) -> tuple[str, ...]:
@@ -103,6 +126,8 @@ def _answers(file: str) -> tuple[str, ...]:
 
 def with_members(terms: Terms, hotkeys: Iterable[Hotkey], names: Names) -> Terms:
     """Return the `terms` as they are sent to the sites with these `hotkeys`."""
+    if terms.hostile is not None:
+        return terms
     return structs.replace(terms, members=tuple((each, names.shown.get(each, "")) for each in sorted(hotkeys)))
 
 
@@ -129,21 +154,24 @@ def first_weights(
     return model.weights
 
 
-def check_counts(counts: Mapping[Hotkey, Count], epsilon: float, names: Names, *, has_begun: bool) -> None:
+def check_counts(counts: Mapping[Hotkey, Count], terms: Terms, names: Names, *, has_begun: bool) -> None:
     """Raise UsageError if the sites have declared too few units to learn anything; they would spend them in vain."""
+    epsilon = terms.epsilon or 0.0
     if empty := [names.label(hotkey) for hotkey, count in counts.items() if not count.rows]:
         fewer = ", or with fewer --data.sites" if len(empty) < len(counts) else ""
         raise UsageError(
             f"{' and '.join(empty)} can give next to no rows at ε = {epsilon:g}, and would only add noise; each site's "
             f"screen says why. Start again with more rows or a higher --privacy.epsilon there{fewer}; or, {TURN_OFF}"
         )
-    needed = min_rows(len(counts), epsilon)
+    needed = min_rows(len(counts), epsilon, terms.hostile)
     total = sum(count.rows for count in counts.values())
     if not has_begun and total < needed:
         kinds = {"persons" if count.persons else "records" for count in counts.values()}
+        would_share = len(counts) > 2 and total >= min_rows(len(counts), epsilon, hostile=1)
+        sharing = "share the noise by --terms.hostile 1 and --terms.members, or " * would_share
         raise UsageError(
             f"the sites have about {total:,} {' and '.join(sorted(kinds))}, but would learn nothing from under "
-            f"{needed:,} at ε = {epsilon:g}: collect more; or, {TURN_OFF}"
+            f"{needed:,} at ε = {epsilon:g}: {sharing}collect more; or, {TURN_OFF}"
         )
 
 
@@ -154,7 +182,8 @@ def with_schedule(config: ValidatorConfig, group: Group) -> tuple[ValidatorConfi
     """
     if group.schedule:
         return replace(config, rounds=group.schedule.steps), group
-    recipe = recipe_for(group.sequences, len(group.sites), config.privacy.limit, math.ceil(config.epochs))
+    hostile = config.terms.most_hostile
+    recipe = recipe_for(group.sequences, len(group.sites), config.privacy.limit, math.ceil(config.epochs), hostile)
     optimizer = config.optimizer
     if not optimizer.lr:
         optimizer = replace(optimizer, lr=recipe.lr)
@@ -162,12 +191,16 @@ def with_schedule(config: ValidatorConfig, group: Group) -> tuple[ValidatorConfi
     rates = [learning_rate(config, Position(step)) for step in range(1, recipe.steps + 1)]
     batch = group.sequences / len(group.sites) / recipe.steps_per_epoch
     schedule = shaped_schedule(rates, optimizer.momentum, recipe.steps_per_epoch, batch)
+    if group.terms and hostile is not None:
+        schedule = structs.replace(schedule, levels=levels_for(schedule, group.terms))
     return config, structs.replace(group, schedule=schedule)
 
 
-def protection_line(config: ValidatorConfig, group: Group) -> str:
+def protection_lines(config: ValidatorConfig, group: Group) -> list[str]:
     """State the guarantee and the learning rate of a protected run. The screens show its length."""
-    return (
+    line = (
         f"each {group.unit} is protected with ε = {config.privacy.limit:g} and δ = {DELTA:g}, and losses stay at home; "
         f"the learning rate is {config.optimizer.lr:g}"
     )
+    shared = assumption(group.terms) if group.terms else ""
+    return [line, f"the sites share their noise: {shared}"] if shared else [line]

@@ -36,6 +36,7 @@ class SkipReason(StrEnum):
 
     TOO_FEW = "too_few"  # fewer gradients were admitted than `Terms.least`
     NON_FINITE = "non_finite"
+    WRONG_SUM = "wrong_sum"  # of the masked answers of sites
     LOSS_GATE = "loss_gate"
     HALVED = "halved"  # the learning rate was halved, once or more, because the full step would have raised the loss
 

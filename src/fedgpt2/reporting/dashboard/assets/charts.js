@@ -84,6 +84,7 @@ const STEPS = {
   loss_gate: "no step, because it would have raised the loss on held-out data",
   too_few: "no step, because too few gradients were admitted",
   non_finite: "no step, because the combined gradient was not finite",
+  wrong_sum: "no step, because the sum of the sites' answers cannot be right",
 };
 
 /** The loss on new text in every round, and on the same held-out text from time to time, with the losses of simple models for comparison. */
