@@ -42,10 +42,10 @@ async def _check_train(typed: ValidatorConfig, gradient: Gradient, report: Repor
     sized = await report.check("model", resolving, lambda found: found.model.title)
     if sized is None:
         return
+    await check_least_rows(report, sized)
     config = await report.check("text", off_loop(_with_data, sized, typed), _describe_data)
     if config is None:
         return
-    await check_least_rows(report, config)
     check = check_direct if direct else partial(check_machine, miners=config.data.sites or most_miners(config))
     if not await report.check("memory and disk", off_loop(check, config, device), str):
         return

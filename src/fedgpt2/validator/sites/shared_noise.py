@@ -32,17 +32,17 @@ async def confirmations(asker: Asker, agreement: str, observer: Observer, names:
     confirmed: set[Hotkey] = set()
     loop = asyncio.get_running_loop()
 
-    def announce(hotkey: Hotkey) -> None:
+    def tell(hotkey: Hotkey) -> None:
         confirmed.add(hotkey)
         line = _confirmed_line(confirmed, members, names)
-        observer.announce(line)
+        observer.notice(line)
         for miner in asker.collector.miners if len(confirmed) < len(members) else ():
             asker.collector.tell(miner, line)
 
     def read(result: OrderResult) -> Confirmation:
         confirmation = document_of(result, Confirmation)
         check_confirmation(confirmation, result.issued.miner.hotkey, agreement)
-        loop.call_soon_threadsafe(announce, result.issued.miner.hotkey)
+        loop.call_soon_threadsafe(tell, result.issued.miner.hotkey)
         return confirmation
 
     tasks = {hotkey: Task(slot, SiteRequest("confirmation")) for slot, hotkey in enumerate(members)}
