@@ -7,7 +7,7 @@ from fedgpt2.errors import UsageError
 from tests.training.privacy.members import signers
 
 A, B, C = (each.hotkey for each in signers(3))
-MEMBERS = {A: "St. Anne's clinic", B: "depot", C: "Büro 2"}
+MEMBERS = {A: "St. Anne's clinic", B: "5Hills depot", C: "Büro 2"}
 
 
 def read(tmp_path, text, encoding="utf-8"):

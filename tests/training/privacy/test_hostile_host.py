@@ -7,10 +7,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fedgpt2.config import ValidatorConfig
+from fedgpt2.config import DataSource, ValidatorConfig
 from fedgpt2.config.site_terms import AgreedTerms
 from fedgpt2.data.manifest import PROTECTED_SITES
 from fedgpt2.data.sites.terms import RunTerms
+from fedgpt2.miner.site.data_sets import inherit, open_account
 from fedgpt2.model.chat.template import plain_template
 from fedgpt2.model.tokenizer.custom import CustomTokenizer
 from fedgpt2.protocol.messages import Contribution
@@ -108,8 +109,32 @@ def test_a_host_that_follows_the_rules_gets_the_sum_and_the_account_keeps_the_as
         assert "at most 1 of the 4 members" in each["assumption"]
         assert "ε = 15.6 if all others" in each["assumption"]
     assert any(
-        "if all others are, ε = 15.6" in line and "two sites has ε = 19.0" in line for line in host.sites[ADA].lines
+        "are hostile, ε = 15.6" in line and "two sites then has ε = 18.9" in line for line in host.sites[ADA].lines
     )
+
+
+def call_the_same(*signers):
+    first, second = (f"{each.hotkey[:8]}.csv" for each in signers)
+    with open_account() as account:
+        inherit(account, DataSource(first), first, "record", [second])
+    return first
+
+
+def test_two_members_with_one_budget_are_refused(host):
+    keys = host.gather()
+    call_the_same(ADA, BOB)
+    assert isinstance(host.order(ADA, keys)[0], Contribution)
+    assert host.order(BOB, keys)[1] == PublicDetail.OWN_DATA_UNUSABLE
+    assert "same data" in host.sites[BOB].failure
+    assert isinstance(host.order(ADA, keys, 2)[0], Contribution)
+
+
+def test_two_members_that_are_called_the_same_afterwards_have_spent_as_a_person_at_two_sites(host):
+    keys = host.gather()
+    for signer in (ADA, BOB):
+        host.order(signer, keys, 4)
+    name = call_the_same(ADA, BOB)
+    assert budgets()[name]["epsilon"] == pytest.approx(18.9, abs=0.05)
 
 
 @pytest.mark.parametrize("forger", [HOST, STRANGER])

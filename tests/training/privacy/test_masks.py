@@ -103,13 +103,13 @@ def test_a_sum_with_a_missing_foreign_or_enlarged_answer_is_refused(members):
 
 
 @pytest.mark.parametrize(("sites", "batch", "epsilon"), [(3, 1, 0.1), (10, 50, 8), (64, 20, 8), (3, 20, 400)])
-def test_no_honest_sum_wraps_round_or_is_refused_even_if_all_units_agree_on_one_value(sites, batch, epsilon):
+def test_no_honest_sum_wraps_round_or_is_refused_even_if_all_units_agree_on_16_values(sites, batch, epsilon):
     terms = replace(terms_of(signers(2), 0), members=tuple((f"{n:03}", "") for n in range(sites)), epsilon=epsilon)
     schedule = replace(SCHEDULE, batch=batch)
     schedule = replace(schedule, levels=levels_for(schedule, terms))
     deviation = standard_deviation(schedule, STEP_SHARE * cost_of(epsilon), terms.honest)
     signal = torch.zeros(50, 10, dtype=torch.float64)
-    signal[0, 0] = 1.5 * batch
+    signal[:4, :4] = 1.5 * batch / 4
     for step in range(1, schedule.steps + 1):
         keys = (site.to_bytes(32) for site in range(sites))
         answers = [noised(signal, key, "B", step=step, schedule=schedule, deviation=deviation) for key in keys]
@@ -145,6 +145,17 @@ def test_a_restart_keeps_the_key_of_the_masks_and_a_repeated_order_gets_the_same
     assert answers[0] == first
     assert mean_gradient(unmasked(map(integers, answers)), group.schedule, group.terms, 1) is not None
     assert {each.key for each in group.start("other").confirmations}.isdisjoint(each.key for each in confirmations)
+
+
+def test_a_member_that_is_restored_from_a_backup_does_not_let_the_host_average_its_noise_away(members, tmp_path):
+    group = members([{}] * 3).start()
+    group.close()
+    shutil.copytree(group.homes[0].folder, tmp_path / "backup")
+    first = group.start().answers(1)
+    group.close()
+    shutil.rmtree(group.homes[0].folder)
+    shutil.copytree(tmp_path / "backup", group.homes[0].folder)
+    assert group.start().answers(1) == first
 
 
 def test_a_member_cannot_change_its_key_once_the_run_has_begun(members):

@@ -8,7 +8,8 @@ from fedgpt2.protocol.miner_name import clean_name
 from fedgpt2.protocol.sites import MOST_MEMBERS
 from fedgpt2.setting_fields import path_of
 
-_LIKE_A_KEY = re.compile(r"\b(?:[0-9A-Za-z]{30,}|5[C-H]\w{4,}(?:(?:…|\.\.\.)\w*)?)")
+_LIKE_A_KEY = re.compile(r"[0-9A-Za-z]{30,}")
+_SHORTENED_KEY = re.compile(r"\b5[C-H]\w{4,}(?:(?:…|\.\.\.)\w*)?")  # as screens show it
 
 
 def member_line(name: str, hotkey: str) -> str:
@@ -30,7 +31,7 @@ def read_members(file: str) -> dict[str, str]:
         raise UsageError(f"{where}: is not UTF-8; save it as plain text in that encoding") from error
     members: dict[str, str] = {}
     for number, line in enumerate(lines, 1):
-        keys = _LIKE_A_KEY.findall(line)
+        keys = _LIKE_A_KEY.findall(line) or _SHORTENED_KEY.findall(line)[:1]
         if not keys or line.lstrip().startswith("#"):
             continue
         if len(keys) > 1:

@@ -85,10 +85,10 @@ def exposure(privacy: Privacy, data: DataSource, hostile: int | None = None) -> 
             "the model can repeat your text to anybody who has it, and any one site can spoil the model"
         )
     unit = "person" if data.person_column else data.record or "record"
-    condition = "whatever the host does" if hostile is None else f"if at most {hostile} of the members are hostile"
+    condition = "whatever the host does" if hostile is None else f"if no more members than {hostile} are hostile"
     return (
-        f"your data set gives away at most ε = {privacy.limit:g} of each {unit} over all its runs, {condition}; "
-        "what many records have in common is not hidden, and any one site can spoil the model"
+        f"your data set has a budget of ε = {privacy.limit:g} for each {unit} over all its runs, and this run keeps to "
+        f"it {condition}; what many records have in common is not hidden, and any one site can spoil the model"
     )
 
 

@@ -16,8 +16,6 @@ from itertools import count
 from pathlib import Path, PurePath
 from typing import NamedTuple
 
-import msgspec
-
 from fedgpt2.config import DataSource, Privacy
 from fedgpt2.config.data import NO_PERSON
 from fedgpt2.config.privacy import EPSILON_RANGE
@@ -32,7 +30,7 @@ from fedgpt2.reporting.observe.formatting import many
 from fedgpt2.system.storage.database import Database, copy_untouched
 from fedgpt2.system.storage.files import disk_errors, make_private, state_folder
 from fedgpt2.terminal import shell_command, shell_flags
-from fedgpt2.training.privacy.account import TABLES, Sharing, spent_by
+from fedgpt2.training.privacy.account import TABLES, shared_steps, spent_by
 from fedgpt2.training.privacy.accounting import cost_of, epsilon_of
 from fedgpt2.training.privacy.assumption import at_most
 
@@ -191,17 +189,14 @@ def statement(account: Database, name: str, privacy: Privacy, *, in_run: bool = 
 
 
 def _assumption(account: Database, name: str) -> str:
-    query = (
-        "SELECT run, sharing, weight * weight * paid * step_cost FROM site_runs JOIN data_sets b ON data_set = b.name "
-        "JOIN data_sets a USING (budget) WHERE a.name = ? AND sharing IS NOT NULL ORDER BY run"
-    )
-    conditions = []
+    conditions = {}
     worst = spent_by(account, name)
-    for run, stored, cost in account.rows(query, name):
-        sharing = msgspec.json.decode(stored, type=Sharing)
-        conditions.append(f"in run {run[:8]} {at_most(len(sharing.keys) - sharing.honest, len(sharing.keys))}")
+    for run_id, sharing, cost in shared_steps(account, name):
+        conditions[run_id] = f"in run {run_id} {at_most(len(sharing.keys) - sharing.honest, len(sharing.keys))}"
         worst += (sharing.honest - 1) * cost
-    return f"if {', and '.join(conditions)}; ε = {epsilon_of(worst):.1f} if all others are" if conditions else ""
+    if not conditions:
+        return ""
+    return f"if {', and '.join(conditions.values())}; ε = {epsilon_of(worst):.1f} if all others are"
 
 
 def _place(own: DataSource) -> bytes:

@@ -5,12 +5,13 @@ The answers of a run are large, so they lie in the miner's folder, and the accou
 shows if the other is lost. All that writes raises DiskFullError or RunDirectoryError.
 """
 
+import itertools
 import math
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import blake3
 import msgspec
@@ -44,7 +45,28 @@ class Sharing(msgspec.Struct, frozen=True):
 def spent_by(account: Database, data_set: str) -> float:
     """Return the cost of all runs on a data set, and on those that hold the same data."""
     query = "SELECT total(b.cost + b.earlier_cost) FROM data_sets a JOIN data_sets b USING (budget) WHERE a.name = ?"
-    return float(account.rows(query, data_set)[0][0])
+    spent = float(account.rows(query, data_set)[0][0])
+    # Sets that their owner has called the same only later may have been under one noise, where their norms add up.
+    pairs = itertools.combinations(shared_steps(account, data_set), 2)
+    return spent + sum(2 * math.sqrt(a.cost * b.cost) for a, b in pairs if a.run_id == b.run_id)
+
+
+class SharedSteps(NamedTuple):
+    """What one site has paid for its steps in a run with shared noise."""
+
+    run_id: str  # its first eight digits
+    sharing: Sharing
+    cost: float
+
+
+def shared_steps(account: Database, data_set: str) -> list[SharedSteps]:
+    """Return those of a data set, and of the ones that hold the same data."""
+    query = (
+        "SELECT run, sharing, weight * weight * paid * step_cost FROM site_runs JOIN data_sets b ON data_set = b.name "
+        "JOIN data_sets a USING (budget) WHERE a.name = ? AND sharing IS NOT NULL ORDER BY run"
+    )
+    found = account.rows(query, data_set)
+    return [SharedSteps(run[:8], msgspec.json.decode(sharing, type=Sharing), cost) for run, sharing, cost in found]
 
 
 @dataclass(frozen=True)
@@ -104,7 +126,7 @@ class RunRecord:
             return bytes(self["count"])
 
     def mask_secret(self) -> bytes:
-        """Return the secret of the site's masks. Unlike `key`, it outlasts every start, since others rely on it."""
+        """Return the secret of a member's masks and noise. Unlike `key`, it outlasts each start: others rely on it."""
         with self.account.transaction():
             self.store(mask_secret=self["mask_secret"] or secrets.token_bytes(32))
             return bytes(self["mask_secret"])
@@ -130,6 +152,13 @@ class RunRecord:
                 self.store(schedule=schedule, weight=weight, step_cost=step_cost, sizes=sizes(weight), sharing=shared)
             elif (self["schedule"], self["sharing"]) != (schedule, shared):
                 raise _other_terms()
+            runs = [each.run_id for each in shared_steps(self.account, self["data_set"])]
+            if sharing and runs.count(self["run"][:8]) > 1:
+                detail = (
+                    f"another member of this run has the same data as {self['data_set']}, and one noise would cover "
+                    "both; put their records into one site, and begin a new run without the other"
+                )
+                raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.OWN_DATA_UNUSABLE)
 
     def pay(self, share: float) -> None:
         """Let the data set have paid this `share` of the cost of all steps."""

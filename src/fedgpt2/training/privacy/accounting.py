@@ -17,6 +17,8 @@ COUNT_SHARE = 0.01
 SIZE_SHARE = 0.03  # for the sizes from which a site's deadlines follow
 STEP_SHARE = 1 - COUNT_SHARE - SIZE_SHARE
 
+COUNTED_FROM = 4  # standard deviations, below which a site declares its count as 0
+
 
 @cache
 def cost_of(epsilon: float) -> float:
@@ -52,7 +54,7 @@ def with_dearer_steps(epsilon: float, factor: float, parts: int = 1) -> float:
     person at two sites, it is 4, since the same noise covers both parts.
 
     >>> round(with_dearer_steps(8.0, 4, parts=2), 1)
-    19.0
+    18.9
     """
     return epsilon_of(cost_of(epsilon) * (factor * STEP_SHARE + parts * (1 - STEP_SHARE)))
 

@@ -1,8 +1,12 @@
 """Say on what the ε of shared noise rests, and how many rows the sites need with and without it."""
 
+import math
+
 from fedgpt2.protocol.sites import Terms
-from fedgpt2.training.privacy.accounting import with_dearer_steps
+from fedgpt2.training.privacy.accounting import COUNTED_FROM, cost_of, count_noise, with_dearer_steps
 from fedgpt2.training.privacy.hyperparameters import min_rows
+
+_SPARE = 3  # standard deviations, by which the noise may lower a site's count
 
 
 def assumption(terms: Terms) -> str:
@@ -13,7 +17,7 @@ def assumption(terms: Terms) -> str:
     twice = with_dearer_steps(terms.epsilon, 4, parts=2)
     return (
         f"ε = {terms.epsilon:g} holds if {at_most(terms.hostile, len(terms.members))}; "
-        f"if all others are, ε = {alone:.1f}; a person who is at two sites has ε = {twice:.1f}"
+        f"a person who is at two sites then has ε = {twice:.1f}; if all others are hostile, ε = {alone:.1f}"
     )
 
 
@@ -28,7 +32,14 @@ def at_most(hostile: int, members: int) -> str:
 
 def least_rows(sites: int, epsilon: float, hostile: int | None) -> str:
     """Say how many units all `sites` need together, with `--terms.hostile` and without it."""
-    line = f"all sites together need at least {min_rows(sites, epsilon, hostile):,} records or persons"
+    each = math.ceil((COUNTED_FROM + _SPARE) * count_noise(cost_of(epsilon)))
+
+    def together(hostile: int | None) -> str:
+        return f"{max(sites * each, min_rows(sites, epsilon, hostile)):,}"
+
+    line = f"all sites together need at least {together(hostile)} records or persons to train on"
     if hostile is not None:
-        return f"{line}, and would need {min_rows(sites, epsilon):,} without --terms.hostile"
-    return f"{line}, or {min_rows(sites, epsilon, 1):,} with --terms.hostile 1" if sites > 2 else line
+        line += f" ({together(None)} without --terms.hostile)"
+    elif sites > 2:
+        line += f" ({together(1)} with --terms.hostile 1)"
+    return f"{line}, and each at least {each:,}" if sites > 1 else line

@@ -17,19 +17,15 @@ from fedgpt2.training.privacy.noise import grid, standard_deviation
 _HALF = 2**15  # of the range of a sum
 _MOST_LEVELS = 64  # beyond which rounding adds nothing that matters
 _DEVIATIONS = 8  # by which noise does not exceed its mean
+_LARGEST_VALUE = 0.25  # of a gradient with the norm 1, in the mean over all units; real ones are far smaller
 _UNCOUNTED = 30  # units that a site's step may have beyond twice the declared mean
 
 
 def levels_for(schedule: Schedule, terms: Terms) -> int:
-    """Return the most `Schedule.levels` with which no sum wraps round, even if all units push a single value.
-
-    For thousands of units in a step, the least are too many for that. Real gradients spread over all values.
-    """
-    deviation = _own_deviation(schedule, terms)
-    reach = max(
-        _DEVIATIONS * _noise(schedule, terms, step) + _most_units(schedule, terms) / (deviation * fresh)
-        for step, fresh in enumerate(schedule.fresh, 1)
-    )
+    """Return the most `Schedule.levels` with which no sum wraps round, as far as the least allow."""
+    pushed = _LARGEST_VALUE * _most_units(schedule, terms) / _own_deviation(schedule, terms)
+    steps = enumerate(schedule.fresh, 1)
+    reach = max(_DEVIATIONS * _noise(schedule, terms, step) + pushed / fresh for step, fresh in steps)
     return max(LEAST_LEVELS, min(_MOST_LEVELS, int(_HALF / reach)))
 
 

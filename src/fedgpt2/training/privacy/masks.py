@@ -8,6 +8,7 @@ https://eprint.iacr.org/2017/281). A run waits for every member, so there are no
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+import blake3
 import msgspec
 import numpy as np
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
@@ -32,11 +33,11 @@ class Member:
     hotkey: str
     terms: Terms  # with the members that its owner has named
     agreement: str  # a digest of the run, its host and these terms
-    secret: bytes = field(repr=False)  # its X25519 key for this run
+    secret: bytes = field(repr=False)  # for this run; its X25519 key and its noise follow from it
 
     def confirmation(self, signer: Signer) -> Confirmation:
         """Return its public key, signed for this agreement only."""
-        key = X25519PrivateKey.from_private_bytes(self.secret).public_key().public_bytes_raw().hex()
+        key = X25519PrivateKey.from_private_bytes(self._derived("masks")).public_key().public_bytes_raw().hex()
         return Confirmation(key, signer.seal_text("confirmation", _statement(self.agreement, key)).signature)
 
     def keys(self, confirmations: Sequence[Confirmation]) -> dict[str, str]:
@@ -60,11 +61,18 @@ class Member:
                 values += mask if self.hotkey < other else -mask
         return values.tobytes()
 
+    def noise_key(self, schedule: Schedule) -> bytes:
+        """Return the secret of its noise. Even a restored backup then never puts other noise under the same masks."""
+        return self._derived("noise", self.agreement, schedule)
+
     def _stream_key(self, other: str, key: str, schedule: Schedule) -> bytes:
         # Masks cancel only under one schedule, or a host could make the others' noise small beside one site's sum.
         # They name the pair, or a member who copies the key of another would cancel that one's mask.
         about = msgspec.json.encode([self.agreement, schedule, sorted([self.hotkey, other])])
-        return HKDF(SHA256(), length=32, salt=None, info=about).derive(_shared(self.secret, key))
+        return HKDF(SHA256(), length=32, salt=None, info=about).derive(_shared(self._derived("masks"), key))
+
+    def _derived(self, *purpose: object) -> bytes:
+        return blake3.blake3(msgspec.json.encode(purpose), key=self.secret).digest()
 
 
 def check_confirmation(confirmation: Confirmation, hotkey: str, agreement: str) -> None:

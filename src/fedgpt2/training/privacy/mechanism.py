@@ -26,7 +26,7 @@ from fedgpt2.model.network import Network
 from fedgpt2.model.output_head import Check
 from fedgpt2.protocol.sites import Confirmation, Count, Schedule, Terms
 from fedgpt2.training.privacy.account import RunRecord, Sharing
-from fedgpt2.training.privacy.accounting import COUNT_SHARE, SIZE_SHARE, STEP_SHARE, cost_of, count_noise
+from fedgpt2.training.privacy.accounting import COUNT_SHARE, COUNTED_FROM, SIZE_SHARE, STEP_SHARE, cost_of, count_noise
 from fedgpt2.training.privacy.clipping import Clipper, failing
 from fedgpt2.training.privacy.clock import Clock
 from fedgpt2.training.privacy.masks import Member
@@ -150,7 +150,7 @@ class Mechanism:
     def _noised_count(self, weight: float) -> bytes:
         deviation = count_noise(self._cost)
         counts = weight * self._counts + deviation * _fresh(2)  # a unit is in only one, so both cost as much as one
-        chats, texts = (round(each) if each >= 4 * deviation else 0 for each in counts.tolist())
+        chats, texts = (round(each) if each >= COUNTED_FROM * deviation else 0 for each in counts.tolist())
         return msgspec.json.encode(
             Count(rows=chats + texts, conversations=bool(chats), persons=self.sealed.noun == PERSON)
         )
@@ -163,12 +163,11 @@ class Mechanism:
     def _noised(self, sums: Mapping[str, Tensor], step: int, schedule: Schedule) -> bytes:
         """The noise of a million values takes a core 60 ms, so several draw it."""
         weight = self.record["weight"]
+        key = self.member.noise_key(schedule) if self.member else self.record.key
         deviation = standard_deviation(schedule, self.record["step_cost"], self.terms.honest if self.member else 1)
 
         def part(name: str) -> bytes:
-            total = noised(
-                weight * sums[name], self.record.key, name, step=step, schedule=schedule, deviation=deviation
-            )
+            total = noised(weight * sums[name], key, name, step=step, schedule=schedule, deviation=deviation)
             if self.member:
                 return total.long().short().numpy().tobytes()  # modulo 2^16
             mean = total * grid(schedule, step, deviation) / schedule.batch

@@ -63,7 +63,7 @@ class WaitNotices:
         if not left or self.own.intersection(hotkeys):
             return ""
         if seats.is_fixed:
-            return self._new_list(left) if seats.trained else ""
+            return self._new_list(left)
         flags = f"--data.sites {left}"
         if named := sorted(seats.dismissed | seats.trained.intersection(hotkeys)):
             flags += f" --data.without {' '.join(hotkey[:CODE] for hotkey in named)}"
@@ -71,9 +71,10 @@ class WaitNotices:
 
     def _new_list(self, left: int) -> str:
         change = "delete that line from" if left - self.hostile > 1 else "leave out --terms.hostile and"
+        new_run = self.new_run if self.seats.trained else "choose another --run.dir"
         return (
             f"if a member is gone for good, all others {change} their --terms.members, and join a new run: "
-            f"{_REPEAT} --data.sites {left}, and {self.new_run}"
+            f"{_REPEAT} --data.sites {left}, and {new_run}"
         )
 
 
