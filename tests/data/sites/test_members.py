@@ -15,12 +15,12 @@ def read(tmp_path, text, encoding="utf-8"):
     return read_members(str(tmp_path / "members.txt"))
 
 
-@pytest.mark.parametrize(
-    "line", ["{} {}\n", "{}\t{}\r\n", '"{}","{}"\r', "- {}: {} \n\n", "{1};{0}\n", "| {} | {} |\n"]
-)
+@pytest.mark.parametrize("line", ["{} {}\n", "{}\t{}\n", '"{}","{}"\n', "- {}: {} \n\n", "{1};{0}\n", "| {} | {} |\n"])
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("title", ["", "\ufeff", "Members of our run\nname,key\n", f"# formerly {A[:-1]}\n"])
-def test_separators_titles_order_and_repeats_change_nothing(tmp_path, line, title):
-    found = read(tmp_path, title + "".join(line.format(MEMBERS[key], key) for key in (C, A, B, A)))
+def test_separators_titles_order_and_repeats_change_nothing(tmp_path, line, ending, title):
+    text = title + "".join(line.format(MEMBERS[key], key) for key in (C, A, B, A))
+    found = read(tmp_path, text.replace("\n", ending))
     assert list(found.items()) == list(MEMBERS.items())
 
 
@@ -37,6 +37,7 @@ def test_the_printed_lines_are_read(tmp_path):
         (f"c {C[:8]}", "no whole key"),
         (f"c{C}", "no whole key"),
         (f"c {C} b {B}", "several keys"),
+        (f"hidden {C}\rb {B}", "several keys"),
         (f"B {C}", "second key"),
     ],
 )

@@ -132,6 +132,10 @@ class Served:
         self._tokenizer = tokenizer
         self._manifest = manifest_for(ValidatorConfig(), tokenizer, template or plain_template(), seq_len)
 
+    def sealed(self):
+        """Seal its data, as a start does."""
+        return self._site.corpus.sealing.present
+
     def __enter__(self):
         return self
 

@@ -120,13 +120,21 @@ def call_the_same(*signers):
     return first
 
 
-def test_two_members_with_one_budget_are_refused(host):
-    keys = host.gather()
+def test_two_members_with_one_budget_do_not_both_confirm(host):
+    for signer in (ADA, BOB):
+        assert host.start(signer).sealed()
     call_the_same(ADA, BOB)
-    assert isinstance(host.order(ADA, keys)[0], Contribution)
-    assert host.order(BOB, keys)[1] == PublicDetail.OWN_DATA_UNUSABLE
+    assert host.confirmation(ADA)
+    _, public = host.sites[BOB].ask(SiteRequest("confirmation", terms=TERMS), host.model.weights)
+    assert public == PublicDetail.OWN_DATA_UNUSABLE
     assert "same data" in host.sites[BOB].failure
-    assert isinstance(host.order(ADA, keys, 2)[0], Contribution)
+
+
+def test_two_members_that_get_one_budget_during_the_run_stop(host):
+    keys = host.gather()
+    assert all(isinstance(host.order(signer, keys)[0], Contribution) for signer in (ADA, BOB))
+    call_the_same(ADA, BOB)
+    assert {host.order(signer, keys, 2)[1] for signer in (ADA, BOB)} == {PublicDetail.OWN_DATA_UNUSABLE}
 
 
 def test_two_members_that_are_called_the_same_afterwards_have_spent_as_a_person_at_two_sites(host):

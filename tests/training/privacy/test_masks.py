@@ -158,6 +158,16 @@ def test_a_member_that_is_restored_from_a_backup_does_not_let_the_host_average_i
     assert group.start().answers(1) == first
 
 
+def test_a_member_that_has_lost_its_account_says_so_and_spoils_no_sum(members):
+    group = members(3).start()
+    confirmations = group.confirmations
+    group.close()
+    shutil.rmtree(group.homes[0].folder)
+    group.start().confirmations = confirmations
+    with pytest.raises(Refused, match="account no longer has"):
+        group.answers(1)
+
+
 def test_a_member_cannot_change_its_key_once_the_run_has_begun(members):
     group = members(3).start()
     group.answers(1)

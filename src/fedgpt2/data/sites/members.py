@@ -24,11 +24,13 @@ def read_members(file: str) -> dict[str, str]:
     """
     where = f"--terms.members {file}"
     try:
-        lines = path_of("--terms.members", file).read_text(encoding="utf-8-sig").splitlines()
+        text = path_of("--terms.members", file).read_bytes().decode("utf-8-sig")
     except OSError as error:
         raise UsageError(f"{where}: {error.strerror}; name the file with a line of each member") from error
     except UnicodeError as error:
         raise UsageError(f"{where}: is not UTF-8; save it as plain text in that encoding") from error
+    # A stray carriage return in a line could hide a further member from a terminal, so a file has one kind of break.
+    lines = text.split("\n" if "\n" in text else "\r")
     members: dict[str, str] = {}
     for number, line in enumerate(lines, 1):
         keys = _LIKE_A_KEY.findall(line) or _SHORTENED_KEY.findall(line)[:1]

@@ -128,6 +128,7 @@ class RunRecord:
     def mask_secret(self) -> bytes:
         """Return the secret of a member's masks and noise. Unlike `key`, it outlasts each start: others rely on it."""
         with self.account.transaction():
+            self._check_only_member()
             self.store(mask_secret=self["mask_secret"] or secrets.token_bytes(32))
             return bytes(self["mask_secret"])
 
@@ -152,13 +153,8 @@ class RunRecord:
                 self.store(schedule=schedule, weight=weight, step_cost=step_cost, sizes=sizes(weight), sharing=shared)
             elif (self["schedule"], self["sharing"]) != (schedule, shared):
                 raise _other_terms()
-            runs = [each.run_id for each in shared_steps(self.account, self["data_set"])]
-            if sharing and runs.count(self["run"][:8]) > 1:
-                detail = (
-                    f"another member of this run has the same data as {self['data_set']}, and one noise would cover "
-                    "both; put their records into one site, and begin a new run without the other"
-                )
-                raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.OWN_DATA_UNUSABLE)
+            if sharing:
+                self._check_only_member()
 
     def pay(self, share: float) -> None:
         """Let the data set have paid this `share` of the cost of all steps."""
@@ -181,6 +177,18 @@ class RunRecord:
         """Store the answer of a step, which may leave only after this."""
         write_durably(self._file(step), content, mode=0o600)
         self._enter(step, content)
+
+    def _check_only_member(self) -> None:
+        query = (
+            "SELECT 1 FROM site_runs JOIN data_sets b ON data_set = b.name JOIN data_sets a USING (budget) WHERE "
+            "a.name = ?1 AND terms = ?2 AND run != ?3 AND substr(run, 1, 8) = substr(?3, 1, 8) AND mask_secret NOT NULL"
+        )
+        if self.account.rows(query, self["data_set"], self["terms"], self["run"]):
+            detail = (
+                f"another member of this run has the same data as {self['data_set']}, and one noise would cover "
+                "both; put their records into one site, and begin a new run without the other"
+            )
+            raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.OWN_DATA_UNUSABLE)
 
     def _enter(self, step: int, content: bytes) -> None:
         """Make `content` the only answer that the step can ever have, even if a copy of this site runs elsewhere."""

@@ -37,7 +37,7 @@ class Member:
 
     def confirmation(self, signer: Signer) -> Confirmation:
         """Return its public key, signed for this agreement only."""
-        key = X25519PrivateKey.from_private_bytes(self._derived("masks")).public_key().public_bytes_raw().hex()
+        key = self._public_key()
         return Confirmation(key, signer.seal_text("confirmation", _statement(self.agreement, key)).signature)
 
     def keys(self, confirmations: Sequence[Confirmation]) -> dict[str, str]:
@@ -47,6 +47,12 @@ class Member:
         signed = dict(zip(self.terms.hotkeys, confirmations, strict=True))
         for hotkey, confirmation in signed.items():
             check_confirmation(confirmation, hotkey, self.agreement)
+        if signed[self.hotkey].key != self._public_key():
+            detail = (
+                "this site has confirmed the run with a secret that its account no longer has; "
+                "go on where that account is, or ask the host for a new run"
+            )
+            raise Refused(Reason.DATA_UNAVAILABLE, detail, public=PublicDetail.RECORD_LOST)
         return {hotkey: confirmation.key for hotkey, confirmation in signed.items()}
 
     def masked(self, answer: bytes, keys: Mapping[str, str], schedule: Schedule, step: int) -> bytes:
@@ -64,6 +70,9 @@ class Member:
     def noise_key(self, schedule: Schedule) -> bytes:
         """Return the secret of its noise. Even a restored backup then never puts other noise under the same masks."""
         return self._derived("noise", self.agreement, schedule)
+
+    def _public_key(self) -> str:
+        return X25519PrivateKey.from_private_bytes(self._derived("masks")).public_key().public_bytes_raw().hex()
 
     def _stream_key(self, other: str, key: str, schedule: Schedule) -> bytes:
         # Masks cancel only under one schedule, or a host could make the others' noise small beside one site's sum.
