@@ -1,13 +1,18 @@
 """Runs whose sites share their noise, with all programs and sockets."""
 
 import asyncio
+import math
 import random
 import shutil
 
+import msgspec
 import pytest
 
 import fedgpt2
 from fedgpt2.errors import Reason, Refused, SetupError, UsageError
+from fedgpt2.protocol.sites import Count
+from fedgpt2.training.privacy.account import RunRecord
+from fedgpt2.training.privacy.hyperparameters import min_rows
 from fedgpt2.training.privacy.masks import Member
 from tests.support.platforms import needs_world
 from tests.support.sites import budgets
@@ -134,6 +139,44 @@ def test_round_1_goes_on_if_the_host_and_a_site_that_has_not_answered_it_are_kil
         return await sites.finish()
 
     assert all(record.applied for record in run(scene).stored())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("drift", [1, -1], ids=["higher counts", "counts that would be too low"])
+def test_round_1_goes_on_if_a_site_has_answered_it_and_all_have_counted_anew(run, library, monkeypatch, drift):
+    keys, count = Member.keys, RunRecord.count
+    ordered, held_back, counted = set(), set(map(hotkey_of, ("Ada-host-rows", "Bob-rows", "host-miner"))), []
+
+    def not_yet(member, confirmations):
+        ordered.add(member.hotkey)
+        if member.hotkey in held_back:
+            raise Refused(Reason.BUSY, "not yet")
+        return keys(member, confirmations)
+
+    def just_enough_at_first(weight):
+        counted.append(weight)
+        rows = math.ceil(min_rows(3, 400, hostile=1) / 3) + drift * (len(counted) > 3)
+        return msgspec.json.encode(Count(rows=rows, conversations=True))
+
+    monkeypatch.setattr(Member, "keys", not_yet)
+    monkeypatch.setattr(RunRecord, "count", lambda own, cost, share, _: count(own, cost, share, just_enough_at_first))
+
+    async def scene(world):
+        sites = Members(world, library).start()
+        ada, bob = sites.guests
+        await sites.host.until(lambda: ordered == held_back)
+        await ada.kill()
+        held_back.remove(hotkey_of("Ada-host-rows"))
+        sites.restart(ada)
+        await ada.until(lambda: said(ada, "all 3 members have confirmed the same"))
+        await asyncio.gather(bob.kill(), sites.host.kill())
+        held_back.clear()
+        sites.restart(bob)
+        sites.restart(sites.host)
+        return await sites.finish()
+
+    assert all(record.applied for record in run(scene).stored())
+    assert len(counted) == 6
 
 
 @pytest.mark.slow

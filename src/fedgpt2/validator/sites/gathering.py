@@ -25,6 +25,7 @@ from fedgpt2.reporting.observe.miner_names import Names
 from fedgpt2.reporting.observe.observer import Observer, Waiting
 from fedgpt2.run.ledger.site_groups import Group, Site, read_groups
 from fedgpt2.setting_fields import Auto
+from fedgpt2.training.privacy.accounting import cost_of, count_noise
 from fedgpt2.types import Hotkey
 from fedgpt2.validator.sites.asking import POLL_SECONDS, RUN_LENGTHS, Asker
 from fedgpt2.validator.sites.notices import vacancy_line
@@ -33,6 +34,8 @@ from fedgpt2.validator.sites.seats import Seats
 from fedgpt2.validator.sites.shared_noise import confirmations
 from fedgpt2.validator.sites.terms import check_counts, with_members
 from fedgpt2.validator.startup import LoadedRun
+
+_RECOUNT_DEVIATIONS = 8  # by which two noised counts of the same units do not differ
 
 
 class Trained(NamedTuple):
@@ -226,23 +229,32 @@ class Gathering:
         """Ask for the noised counts. Raises UsageError, with which the sites end too, if they have too few."""
         tasks = {hotkey: Task(slot, SiteRequest("size")) for slot, hotkey in enumerate(sites)}
         counts = await self.asker.ask(self.trained.rounds + 1, tasks, partial(document_of, kind=Count))
+        sizes = {hotkey: _as_size(count) for hotkey, count in counts.items()}
+        if not self.trained.group and (ordered := await off_loop(self._as_ordered, sizes)):
+            return ordered
         try:
             await off_loop(check_counts, counts, self.asker.terms, self.names, has_begun=bool(self.trained.group))
         except UsageError as error:
             cause = re.split(r"[;:] ", str(error))[0]  # without the advice to the host
             await self.asker.collector.refuse_run(cause)
             raise
-        sizes = {hotkey: _as_size(count) for hotkey, count in counts.items()}
-        return sizes if self.trained.group else await off_loop(self._as_ordered, sizes)
+        return sizes
 
-    def _as_ordered(self, sizes: dict[Hotkey, Size]) -> dict[Hotkey, Size]:
+    def _as_ordered(self, sizes: Mapping[Hotkey, Size]) -> dict[Hotkey, Size] | None:
         """Return the sizes with which an earlier start has ordered round 1, if any site may have answered. Blocking.
 
-        Such a site repeats its count, and keeps that schedule, whereas one that has restarted before it counts anew.
+        Such a site keeps that schedule. A site that has restarted before its answer counts anew, with other noise.
         """
-        groups = read_groups(self.run.directory.ledger, 1)
-        ordered = {site.hotkey: site.size for group in groups[:1] for site in group.sites}
-        return ordered if ordered.keys() == sizes.keys() and ordered.items() & sizes.items() else sizes
+        terms = self.asker.terms
+        group = next(iter(read_groups(self.run.directory.ledger, 1)), None)
+        if not (group and group.terms) or with_members(group.terms, sizes, self.names) != terms:
+            return None
+        ordered = {site.hotkey: site.size for site in group.sites}
+        if ordered.keys() != sizes.keys():
+            return None
+        gaps = [abs(size.sequences - ordered[hotkey].sequences) for hotkey, size in sizes.items()]
+        by_noise = 1 + _RECOUNT_DEVIATIONS * count_noise(cost_of(terms.epsilon or 0.0))
+        return ordered if min(gaps) == 0 or max(gaps) <= by_noise else None
 
     def _size(self, result: OrderResult) -> Size:
         size = document_of(result, Size)
