@@ -142,37 +142,39 @@ def test_round_1_goes_on_if_the_host_and_a_site_that_has_not_answered_it_are_kil
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("drift", [1, -1], ids=["higher counts", "counts that would be too low"])
-def test_round_1_goes_on_if_a_site_has_answered_it_and_all_have_counted_anew(run, library, monkeypatch, drift):
-    keys, count = Member.keys, RunRecord.count
-    ordered, held_back, counted = set(), set(map(hotkey_of, ("Ada-host-rows", "Bob-rows", "host-miner"))), []
+@pytest.mark.parametrize(("hostile", "spare"), [(1, 1500), (1, 0), (None, 0)])
+def test_round_1_goes_on_if_a_site_has_answered_it_and_all_count_anew(run, library, monkeypatch, hostile, spare):
+    begin, count = RunRecord.begin, RunRecord.count
+    ordered, held_back, begun, counted = set(), {"Ada-host", "Bob", "host"}, set(), []
 
-    def not_yet(member, confirmations):
-        ordered.add(member.hotkey)
-        if member.hotkey in held_back:
+    def not_yet(record, *schedule):
+        (name,) = {"Ada-host", "Bob", "host"} & set(record.folder.parts)
+        ordered.add(name)
+        if name in held_back:
             raise Refused(Reason.BUSY, "not yet")
-        return keys(member, confirmations)
+        begin(record, *schedule)
+        begun.add(name)
 
-    def just_enough_at_first(weight):
+    def lower_each_time(weight):
         counted.append(weight)
-        rows = math.ceil(min_rows(3, 400, hostile=1) / 3) + drift * (len(counted) > 3)
+        rows = math.floor(weight * (math.ceil(min_rows(3, 400, hostile) / 3) + spare) + 0.001)
         return msgspec.json.encode(Count(rows=rows, conversations=True))
 
-    monkeypatch.setattr(Member, "keys", not_yet)
-    monkeypatch.setattr(RunRecord, "count", lambda own, cost, share, _: count(own, cost, share, just_enough_at_first))
+    monkeypatch.setattr(RunRecord, "begin", not_yet)
+    monkeypatch.setattr(RunRecord, "count", lambda own, cost, share, _: count(own, cost, share, lower_each_time))
 
     async def scene(world):
-        sites = Members(world, library).start()
+        sites = (Members if hostile else Sites)(world, library, rows=(40, 40, 40)).start()
         ada, bob = sites.guests
         await sites.host.until(lambda: ordered == held_back)
         await ada.kill()
-        held_back.remove(hotkey_of("Ada-host-rows"))
-        sites.restart(ada)
-        await ada.until(lambda: said(ada, "all 3 members have confirmed the same"))
+        held_back.remove(ada.name)
+        sites.join(ada)
+        await ada.until(lambda: begun)
         await asyncio.gather(bob.kill(), sites.host.kill())
         held_back.clear()
-        sites.restart(bob)
-        sites.restart(sites.host)
+        sites.join(bob)
+        sites.host.train(sites.flags, exports=True)
         return await sites.finish()
 
     assert all(record.applied for record in run(scene).stored())

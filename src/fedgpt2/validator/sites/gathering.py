@@ -36,6 +36,7 @@ from fedgpt2.validator.sites.terms import check_counts, with_members
 from fedgpt2.validator.startup import LoadedRun
 
 _RECOUNT_DEVIATIONS = 8  # by which two noised counts of the same units do not differ
+_RECOUNT_SHARE = 0.25  # each count takes some budget, and so lowers the next by half a percent
 
 
 class Trained(NamedTuple):
@@ -252,9 +253,10 @@ class Gathering:
         ordered = {site.hotkey: site.size for site in group.sites}
         if ordered.keys() != sizes.keys():
             return None
-        gaps = [abs(size.sequences - ordered[hotkey].sequences) for hotkey, size in sizes.items()]
+        pairs = [(size.sequences, ordered[hotkey].sequences) for hotkey, size in sizes.items()]
         by_noise = 1 + _RECOUNT_DEVIATIONS * count_noise(cost_of(terms.epsilon or 0.0))
-        return ordered if min(gaps) == 0 or max(gaps) <= by_noise else None
+        is_same_data = all(math.isclose(*pair, rel_tol=_RECOUNT_SHARE, abs_tol=by_noise) for pair in pairs)
+        return ordered if is_same_data or any(now == before for now, before in pairs) else None
 
     def _size(self, result: OrderResult) -> Size:
         size = document_of(result, Size)
