@@ -9,6 +9,8 @@ import msgspec
 import pytest
 
 import fedgpt2
+from fedgpt2.api.settings import from_python
+from fedgpt2.config import TrainConfig
 from fedgpt2.errors import Reason, Refused, SetupError, UsageError
 from fedgpt2.protocol.sites import Count
 from fedgpt2.training.privacy.account import RunRecord
@@ -72,6 +74,9 @@ def test_the_members_confirm_each_other_and_all_get_a_model_whose_card_has_the_a
     assert said(sites.ada, "shared noise", "at most 1 of the 3 members", "all others", "two sites")
     assert said(sites.ada, "all 3 members have confirmed")
     assert said(sites.ada, "has spent ε = 400", "at most 1 of the 3 members")
+    # A command makes its settings twice, and the second time takes those that the run has kept for typed ones.
+    resumed = from_python(TrainConfig(), None, sites.flags | {"run.dir": str(sites.host.folder)})
+    assert from_python(TrainConfig(), resumed, {}).terms == resumed.terms
     (got,) = (sites.ada.folder / "models").glob("run-*")
     assert weights_in(got) == weights_in(sites.host.folder / "export")
     assert "at most 1 of the 3 members is hostile" in (got / "README.md").read_text()

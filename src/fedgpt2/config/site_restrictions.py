@@ -113,8 +113,6 @@ def check_typed(config: ValidatorConfig, typed: Mapping[str, object]) -> None:
     for key, why in _SWITCHES.items() if config.data.sites else ():
         if typed.get(key, _FIXED[key]) != _FIXED[key]:
             raise UsageError(f"--{key} {str(typed[key]).lower()} does not work with --data.sites: {why}; leave it out")
-    if "codec.gradient" in typed and config.terms.most_hostile is not None:
-        raise UsageError("--codec.gradient does not work with --terms.hostile: masks take 16 bits; leave it out")
 
 
 def implied_by_epsilon(typed: Mapping[str, object]) -> dict[str, object]:

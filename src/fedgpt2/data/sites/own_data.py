@@ -85,7 +85,8 @@ def exposure(privacy: Privacy, data: DataSource, hostile: int | None = None) -> 
             "the model can repeat your text to anybody who has it, and any one site can spoil the model"
         )
     unit = "person" if data.person_column else data.record or "record"
-    condition = "whatever the host does" if hostile is None else f"if no more members than {hostile} are hostile"
+    are = "is" if hostile == 1 else "are"
+    condition = "whatever the host does" if hostile is None else f"if at most {hostile} of the members {are} hostile"
     return (
         f"your data set has a budget of ε = {privacy.limit:g} for each {unit} over all its runs, and this run keeps to "
         f"it {condition}; what many records have in common is not hidden, and any one site can spoil the model"

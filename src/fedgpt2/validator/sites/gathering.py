@@ -146,7 +146,9 @@ class Gathering:
             return ()
         terms = RunTerms(run.config.model.shape, run.data.manifest, asker.terms, run.data.tokenizer)
         agreement = terms.agreement(run.directory.run_id, asker.orders.signer.hotkey)
-        return await confirmations(asker, agreement, self.observer, self.names)
+        confirmed = await confirmations(asker, agreement, self.observer, self.names)
+        asker.waited = 0.0  # which is no part of round 1
+        return confirmed
 
     def _accepts(self, size: Size) -> bool:
         return size.fingerprint.startswith(self.run.config.data.accept)

@@ -46,11 +46,16 @@ class WaitNotices:
 
     def returned(self, hotkey: Hotkey) -> str:
         """Return the line that ends a site's absence."""
-        return f"{self.names.label(hotkey)} is back"
+        return f"{self.names.label(hotkey)} is {'connected' if self._is_gathering else 'back'}"
 
     def recovered(self, hotkey: Hotkey) -> str:
         """Return the line that ends a site's failure."""
         return f"{self.names.label(hotkey)} has succeeded now"
+
+    @property
+    def _is_gathering(self) -> bool:
+        """Whether the members of a fixed list are still on their way."""
+        return self.seats.is_fixed and not self.seats.trained
 
     def _advice(self, hotkeys: Sequence[Hotkey]) -> str:
         way_on = self.way_on(hotkeys)
@@ -60,7 +65,7 @@ class WaitNotices:
         """Say how the host goes on without these sites; empty if it cannot."""
         seats = self.seats
         left = seats.count - len(hotkeys)
-        if not left or self.own.intersection(hotkeys):
+        if not left or self.own.intersection(hotkeys) or (self._is_gathering and len(hotkeys) > 1):
             return ""
         if seats.is_fixed:
             return self._new_list(left)
