@@ -3,15 +3,12 @@
 import glob
 import os
 import sys
-from functools import partial
 
 from fedgpt2.cli.command_settings import KeySettings
 from fedgpt2.data.sites.members import member_line
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.identity.wallet import open_hotkey, site_place, site_wallet
 from fedgpt2.protocol.miner_name import clean_name
-
-_say = partial(print, file=sys.stderr)
 
 
 def run(settings: KeySettings) -> int:
@@ -43,3 +40,7 @@ def _print_member(settings: KeySettings) -> int:
     if sys.stdout.isatty():
         _say("send this line to each of the other owners yourself, and not through the host")
     return 0
+
+
+def _say(line: str) -> None:
+    print(line, file=sys.stderr)
