@@ -346,6 +346,7 @@ def test_a_command_lists_the_sets(capsys):
         "unit": "person by patient",
         "units": 20,
         "epsilon": pytest.approx(3, abs=0.01),
+        "assumption": "",
         "same_as": ["copy.csv"],
         "files": [str(Path("a.csv").resolve())],
     }

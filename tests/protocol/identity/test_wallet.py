@@ -14,7 +14,7 @@ from bittensor.wallet import Wallet as BittensorWallet
 from fedgpt2.config import Wallet
 from fedgpt2.errors import UsageError
 from fedgpt2.protocol.identity.signing import verify
-from fedgpt2.protocol.identity.wallet import has_hotkey, open_hotkey
+from fedgpt2.protocol.identity.wallet import has_hotkey, open_hotkey, site_wallet
 
 
 @pytest.fixture
@@ -155,3 +155,12 @@ def test_importing_identity_does_not_import_bittensor_or_torch():
     )
     env = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     assert subprocess.run([sys.executable, "-c", code], check=False, env=env).returncode == 0
+
+
+def test_a_site_s_hotkey_follows_from_the_place_of_its_data_unless_one_is_chosen(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "link.csv").symlink_to("a.csv")
+    same = ["a.csv", "./a.csv", "text:a.csv", "link.csv", str(tmp_path / "a.csv")]
+    assert len({site_wallet(Wallet(), source) for source in same}) == 1
+    assert len({site_wallet(Wallet(), source) for source in ("a.csv", "b.csv", "hf://datasets/a/b")}) == 3
+    assert site_wallet(Wallet(hotkey="mine"), "a.csv") == Wallet(hotkey="mine")
