@@ -22,6 +22,7 @@ WORDS = {  # the values that decide other settings
     "privacy.epsilon": ["8", "off"],
     "direct": ["auto", "off"],
     "terms.code": ["1f0c-92ab-77d3-04e1"],
+    "terms.hostile": ["all", "1"],
     "form": ["auto", "text"],
     "data.roles": ["support=assistant"],
     "data.record": ["line"],
