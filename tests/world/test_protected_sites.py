@@ -423,3 +423,18 @@ def test_a_host_whose_rows_do_not_fit_its_own_list_is_stopped_at_once(run, libra
 
     assert "not on the run's list" in run(scene)
     assert not (tmp_path / "state").exists()
+
+
+def test_the_labels_of_the_host_stay_out_of_a_log_that_others_can_read(run, library, tmp_path):
+    rows = [{"question": f"What ails patient {number}?", "answer": "scurvy"} for number in range(40)]
+    (tmp_path / "ailments.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+    async def scene(world):
+        sites = Sites(world, library, {"data.source": str(tmp_path / "ailments.jsonl")})
+        sites.host.train(sites.flags)
+        await sites.host.until(lambda: said(sites.host, "has spent nothing"))
+        return sites.host
+
+    host = run(scene)
+    assert said(host, "records can train")
+    assert not said(host, "scurvy")

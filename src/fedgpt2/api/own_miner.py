@@ -28,7 +28,7 @@ from fedgpt2.miner.journal import OrderJournal
 from fedgpt2.miner.site.consent import check_terms
 from fedgpt2.miner.site.sealing import sealed_for
 from fedgpt2.miner.site.terms_preview import tried_sealing
-from fedgpt2.miner.site.terms_review import Review
+from fedgpt2.miner.site.terms_review import QUOTING, Review
 from fedgpt2.model.device.selection import resolve
 from fedgpt2.model.precision_check import UNCHECKED
 from fedgpt2.network.link.axon_address import parse
@@ -121,8 +121,8 @@ class LocalMachine:
         review = Review.of(own, run, run.manifest.seq_len)
         for subject, line in [*review.lines(), ("budget", budget)]:
             self._reviewed.add(f"{subject}: {line}")
-            if subject == "example":
-                self._example(line)
+            if subject in QUOTING:
+                self._example(line if subject == "example" else f"your {subject} are {line}")
             else:
                 self._at_home(f"{subject}: {line}")
         if misfit := review.misfit():
